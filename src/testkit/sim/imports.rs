@@ -141,6 +141,16 @@ impl Import {
         }
     }
 
+    /// Whether the series have a sample in the day before `t`, and a gap around it (`docs/writes.md`).
+    fn is_backlog(&self, t: i64) -> bool {
+        let (mut earlier, mut later) = (self.times.range(t - 24 * HOUR_MS..t).rev(), self.times.range(t..));
+        let Some(before) = earlier.next() else { return false };
+        let is_short = |gap: &i64| *gap <= OUT_OF_ORDER.as_millis() as i64;
+        let Some(after) = later.next().filter(|after| is_short(&(*after - before))) else { return true };
+        let intervals = [earlier.next().map(|t| before - t), later.next().map(|t| t - after)];
+        intervals.into_iter().flatten().filter(is_short).max().is_some_and(|usual| after - before > usual * 5 / 2)
+    }
+
     /// Sends samples that are too old relative to the stored ones. Skipped when nodes compare clocks, because a node
     /// may accept them before its first comparison.
     async fn check_late_samples(mut self, world: &Arc<World>) -> Option<()> {
@@ -151,7 +161,7 @@ impl Import {
         let late = newest - OUT_OF_ORDER.as_millis() as i64 - (3 + world.rng.below(MAX_AGE_HOURS)) as i64 * HOUR_MS;
         // Choose a timestamp that is unlikely to be stored already.
         let late = late / 1000 * 1000 + 1 - newest.rem_euclid(2);
-        let is_backlog = self.times.range(late - 24 * HOUR_MS..=late + 24 * HOUR_MS).last().is_some_and(|t| *t < late);
+        let is_backlog = self.is_backlog(late);
         (self.times, self.series) = (BTreeSet::from([late]), 8);
         let expected = if is_backlog { (self.series, 0) } else { (0, self.series) };
         let outcome = self.store(world).await?;
