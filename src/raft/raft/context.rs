@@ -42,8 +42,6 @@ pub(crate) struct LogContext {
     usage: Mutex<LogUsage>,
     /// Notified when a new segment is started.
     pub(crate) segment_started: Notify,
-    /// Notified at each heartbeat while some group has too many entries after its snapshot.
-    pub(super) replay_grown: Notify,
 }
 
 /// The log's newest segment and total size.
@@ -75,7 +73,6 @@ impl LogContext {
             stopping: AtomicBool::new(false),
             usage: Mutex::default(),
             segment_started: Notify::new(),
-            replay_grown: Notify::new(),
         })
     }
 
