@@ -240,7 +240,8 @@ section! {
     pub struct Raft {
         /// Size of one segment file of the log.
         segment_bytes: ByteSize = ByteSize::mib(64), within ByteSize::kib(64), ByteSize::gib(1);
-        /// Log bytes after which snapshots are taken. If the disk has room, the log grows to at least twice their size.
+        /// Log bytes after which snapshots replace the oldest entries. If the disk has room, the log grows to
+        /// at least twice their size.
         snapshot_log_bytes: ByteSize = ByteSize::mib(256), within ByteSize::mib(1), ByteSize::gib(64);
         /// Maximum total rate at which this node sends snapshots, so that moving replicas does not slow down writes.
         snapshot_send_bytes_per_second: ByteSize = ByteSize::mib(64), within ByteSize::mib(1), ByteSize::gib(64);

@@ -49,6 +49,18 @@ pub fn push_bits(buf: &mut Vec<u8>, free: &mut FreeBits, value: u64, n: u32) {
     *free = FreeBits((bytes as u32 * 8 - remaining) as u8, aligned[bytes - 1]);
 }
 
+/// Copies the first `bits` bits of `stream` to the end of `buf`, so that [`push_bits`] can continue them.
+pub(super) fn copy_bits(buf: &mut Vec<u8>, stream: &[u8], bits: usize) -> FreeBits {
+    let (stream, free) = (&stream[..bits.div_ceil(8)], (bits.wrapping_neg() % 8) as u8);
+    if buf.capacity() - buf.len() < stream.len() {
+        grow(buf, stream.len());
+    }
+    buf.extend_from_slice(stream);
+    let Some(last) = buf.last_mut().filter(|_| free > 0) else { return FreeBits::default() };
+    *last &= u8::MAX << free;
+    FreeBits(free, *last)
+}
+
 /// Reserves `additional` bytes, rounded up to the allocator's next size class. This wastes at most a quarter of a large
 /// buffer, whereas doubling wastes up to half.
 #[cold]

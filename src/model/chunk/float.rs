@@ -18,7 +18,7 @@
 //!
 //! *Not here:* decoding (`float_decoder`), the header (`packed`), when to cut a new chunk (`head`).
 
-use super::bits::{FreeBits, fits, push_bits, push_dod};
+use super::bits::{FreeBits, copy_bits, fits, push_bits, push_dod};
 use super::packed::HEADER_LEN;
 use super::{Chunk, ChunkKind, Error, StartRuns, float_decoder};
 use crate::model::{Columns, prefetch};
@@ -66,6 +66,27 @@ impl Default for FloatEncoder {
 }
 
 impl FloatEncoder {
+    /// The encoder whose [snapshot](FloatEncoder::snapshot) is `chunk`, without its start timestamps. Replaces
+    /// `samples` with the chunk's. The chunk must [have such floats](Chunk::is_row_floats).
+    #[doc(hidden)]
+    pub fn resume(chunk: &Chunk, samples: &mut Columns) -> Result<Self, Error> {
+        let (payload, _) = chunk.split()?;
+        samples.clear();
+        let end = float_decoder::decode_to_end(payload, chunk.first_t(), chunk.len(), samples)?;
+        if samples.len() != chunk.len() || samples.timestamps[chunk.len() - 1] != chunk.last_t() {
+            return Err(Error::Malformed("the last timestamp does not match the header"));
+        }
+        let mut this = Self::default();
+        this.push_first(chunk.first_t(), samples.values[0]);
+        this.free = copy_bits(&mut this.buf, &payload[BITS_AT - HEADER_LEN..], end.bits);
+        if let Some((leading, width)) = end.window {
+            (this.leading, this.trailing) = (leading as u8, (64 - leading - width) as u8);
+        }
+        this.scale = SCALES.iter().take_while(|scale| **scale < end.scale).count() as u8;
+        let (t, v) = (chunk.last_t(), samples.values[chunk.len() - 1]);
+        Ok(Self { t, v, delta: end.delta as u32, count: chunk.len() as u16, ..this })
+    }
+
     /// The number of samples in the open chunk.
     pub fn len(&self) -> usize {
         usize::from(self.count)

@@ -52,6 +52,31 @@ struct FloatDecoder<'a> {
 
 /// Appends the samples of a float payload to `out`. May stop once it has decoded a sample at or after `until`.
 pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, until: i64, out: &mut Columns) -> Result<(), Error> {
+    start(payload, first_t, count)?.append_to(count, until, out, |_| ())
+}
+
+/// What the encoder knew after the last sample of a payload, besides that sample.
+pub(super) struct EndState {
+    /// The length of the bit stream.
+    pub bits: usize,
+    pub delta: i64,
+    /// The leading zeros and the width of the XOR window.
+    pub window: Option<(u32, u32)>,
+    pub scale: f64,
+}
+
+/// Like [`decode`], for all samples.
+pub(super) fn decode_to_end(payload: &[u8], first_t: i64, count: usize, out: &mut Columns) -> Result<EndState, Error> {
+    start(payload, first_t, count)?.append_to(count, i64::MAX, out, |d| EndState {
+        bits: d.r.position(),
+        delta: d.delta,
+        window: (d.bits > 0).then_some((d.leading, d.bits)),
+        scale: d.scale,
+    })
+}
+
+#[inline(always)]
+fn start(payload: &[u8], first_t: i64, count: usize) -> Result<FloatDecoder<'_>, Error> {
     let Some((first, rest)) = payload.split_first_chunk::<8>() else {
         return Err(Error::Truncated { len: payload.len(), part: "the first value" });
     };
@@ -60,29 +85,35 @@ pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, until: i64, out
     if count - 1 > r.remaining() / 2 {
         return Err(Error::Truncated { len: payload.len(), part: "the samples" });
     }
-    let decoder = FloatDecoder { r, t: first_t, delta: 0, v, integer: None, leading: 0, bits: 0, scale: SCALES[0] };
-    decoder.append_to(count, until, out)
+    Ok(FloatDecoder { r, t: first_t, delta: 0, v, integer: None, leading: 0, bits: 0, scale: SCALES[0] })
 }
 
 impl FloatDecoder<'_> {
     /// Appends `count` samples, of which the first is the decoder's current one, unless it reaches `until` first.
-    fn append_to(self, count: usize, until: i64, out: &mut Columns) -> Result<(), Error> {
+    /// Returns what `finish` makes of the decoder then.
+    fn append_to<T>(
+        self,
+        count: usize,
+        until: i64,
+        out: &mut Columns,
+        finish: impl FnOnce(Self) -> T,
+    ) -> Result<T, Error> {
         let start = out.len();
         out.timestamps.resize(start + count, 0);
         out.values.resize(start + count, 0.0);
         let (timestamps, values) = (&mut out.timestamps[start..], &mut out.values[start..]);
-        let decoded = vectorised(
+        let (decoded, finished) = vectorised(
             #[inline(always)]
-            || self.read_all(timestamps, values, until),
+            || self.read_all(timestamps, values, until).map(|(decoded, decoder)| (decoded, finish(decoder))),
         )?;
         out.timestamps.truncate(start + decoded);
         out.values.truncate(start + decoded);
-        Ok(())
+        Ok(finished)
     }
 
     /// Fills both slices, unless it reaches `until` first. Returns the number of samples.
     #[inline(always)]
-    fn read_all(mut self, timestamps: &mut [i64], values: &mut [f64], until: i64) -> Result<usize, Error> {
+    fn read_all(mut self, timestamps: &mut [i64], values: &mut [f64], until: i64) -> Result<(usize, Self), Error> {
         (timestamps[0], values[0]) = (self.t, self.v);
         let mut at = 1;
         while at < values.len() && self.t < until {
@@ -106,7 +137,7 @@ impl FloatDecoder<'_> {
             }
             at += run;
         }
-        self.r.check_overrun("the samples").map(|()| at)
+        self.r.check_overrun("the samples").map(|()| (at, self))
     }
 
     /// Reads the repeats at the start of `word`, each a pair of zero bits. Returns their number.

@@ -246,7 +246,7 @@ impl Chunk {
     }
 
     /// Splits the body into the payload and the optional start timestamps.
-    fn split(&self) -> Result<(&[u8], Option<&[u8]>), Error> {
+    pub(super) fn split(&self) -> Result<(&[u8], Option<&[u8]>), Error> {
         let body = &self.0[HEADER_LEN..];
         if !self.has_starts() {
             return Ok((body, None));

@@ -155,6 +155,39 @@ proptest! {
     }
 
     #[test]
+    fn a_resumed_encoder_continues_with_the_same_bits(
+        samples in prop_oneof![samples(), scrapes(), decimal_walk()],
+        at in any::<prop::sample::Index>(),
+    ) {
+        let samples = Vec::from_iter(samples.into_iter().map(|(t, v, _)| (t, v, 0)));
+        let (before, after) = samples.split_at(1 + at.index(samples.len()));
+        let mut encoder = FloatEncoder::resume(&pack(before), &mut Columns::default()).unwrap();
+        after.iter().for_each(|(t, v, _)| encoder.push(*t, *v));
+        prop_assert_eq!(encoder.finish(None).unwrap().bytes().to_vec(), pack(&samples).bytes().to_vec());
+    }
+
+    #[test]
+    fn a_damaged_chunk_is_refused_or_can_be_continued(
+        samples in samples(),
+        at in any::<prop::sample::Index>(),
+        bit in 0u8..8,
+    ) {
+        let mut bytes = pack(&samples).bytes().to_vec();
+        let at = at.index(bytes.len());
+        bytes[at] ^= 1 << bit;
+        let mut expected = Columns::default();
+        if let Ok(chunk) = Chunk::from_bytes(&bytes)
+            && chunk.is_row_floats()
+            && chunk.last_t() - chunk.first_t() < i64::from(u32::MAX)
+            && let Ok(mut encoder) = FloatEncoder::resume(&chunk, &mut expected)
+        {
+            encoder.push(chunk.last_t() + 1, 0.5);
+            expected.push_float(chunk.last_t() + 1, 0.5);
+            prop_assert_eq!(bits_of(&unpack(&encoder.finish(None).unwrap())), bits_of(&expected));
+        }
+    }
+
+    #[test]
     fn floats_round_trip_bit_for_bit(samples in samples()) {
         let chunk = pack(&samples);
         let out = unpack(&chunk);

@@ -42,6 +42,8 @@ pub(crate) struct LogContext {
     usage: Mutex<LogUsage>,
     /// Notified when a new segment is started.
     pub(crate) segment_started: Notify,
+    /// Notified at each heartbeat while some group has too many entries after its snapshot.
+    pub(super) replay_grown: Notify,
 }
 
 /// The log's newest segment and total size.
@@ -73,6 +75,7 @@ impl LogContext {
             stopping: AtomicBool::new(false),
             usage: Mutex::default(),
             segment_started: Notify::new(),
+            replay_grown: Notify::new(),
         })
     }
 

@@ -335,7 +335,8 @@ impl Group {
         Ok(index)
     }
 
-    async fn snapshot(&self) -> Result<u64, RaftError> {
+    /// Like [`Group::snapshot_now`], but purges nothing.
+    pub(super) async fn snapshot(&self) -> Result<u64, RaftError> {
         let raft = &self.inner.raft;
         let Some(target) = self.inner.applied.index() else { return Ok(0) };
         loop {

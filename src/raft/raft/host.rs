@@ -162,15 +162,7 @@ impl Host {
         // The task may start late, which must not shift all its beats away from the other periodic work.
         let first_beat = Instant::now() + until_next(interval, &*host.inner.shared.clock);
         spawn(heartbeat::run(interval, first_beat, groups));
-        let weak = Arc::downgrade(&host.inner);
-        *host.inner.trimmer.lock() = Some(spawn(async move {
-            // Trims after each new segment, until the host is dropped.
-            while let Some(inner) = weak.upgrade() {
-                let shared = inner.shared.clone();
-                Self { inner }.trim().await;
-                shared.segment_started.notified().await;
-            }
-        }));
+        *host.inner.trimmer.lock() = Some(spawn(trim::run(Arc::downgrade(&host.inner))));
         Ok(host)
     }
 
@@ -180,6 +172,9 @@ impl Host {
         self.inner.shared.watch_writer(Duration::from_millis(self.inner.options.heartbeat_ms));
         let replicated = groups.iter().filter(|group| group.id().shard().is_some() && !group.is_sole_replica());
         replicated.for_each(|group| self.inner.log.flush_idle_commit(&group.inner.log));
+        if groups.iter().any(|group| self.has_long_replay(group)) {
+            self.inner.shared.replay_grown.notify_one();
+        }
         groups
     }
 

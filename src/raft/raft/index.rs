@@ -45,6 +45,8 @@ pub(crate) struct GroupLog {
     pub(crate) state: Mutex<GroupState>,
     /// The size of the group's newest snapshot.
     pub(super) snapshot_bytes: AtomicU64,
+    /// The size of the entries that were applied since.
+    pub(super) replay_bytes: AtomicU64,
     /// Whether the applied membership has other replicas.
     pub(super) is_replicated: AtomicBool,
     pub(super) expendable: OnceLock<fn(&[u8]) -> bool>,
@@ -107,6 +109,7 @@ impl GroupLog {
             replica,
             state: Mutex::new(state),
             snapshot_bytes: AtomicU64::new(0),
+            replay_bytes: AtomicU64::new(0),
             is_replicated: AtomicBool::new(false),
             expendable: OnceLock::new(),
             election: ElectionTimer::default(),

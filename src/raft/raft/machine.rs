@@ -90,6 +90,7 @@ impl MachineAdapter {
             return Err(io::Error::other("BUG: state machine left snapshot bytes unread"));
         }
         self.group.snapshot_bytes.store(from.body_bytes, Ordering::Relaxed);
+        self.group.replay_bytes.store(0, Ordering::Relaxed);
         self.last_applied = from.meta.last_log_id;
         self.membership = from.meta.last_membership.clone();
         self.publish_progress();
@@ -129,6 +130,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
                 tokio::task::yield_now().await;
             }
             bytes_in_turn += entry_size(&entry);
+            self.group.replay_bytes.fetch_add(entry_size(&entry) as u64, Ordering::Relaxed);
             let reply = match entry.payload {
                 Payload::Blank => Bytes::new(),
                 Payload::Normal(Command(bytes)) => self.inner.get_mut().apply(entry.log_id.index(), &bytes),
@@ -149,6 +151,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotJob {
+        self.group.replay_bytes.store(0, Ordering::Relaxed);
         let meta = SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };
         SnapshotJob {
             writer: Mutex::new(Some(long_work::run(|| self.inner.get_mut().snapshot()))),

@@ -25,7 +25,7 @@ use super::trash::BagId;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, WindowState, window_of};
 use crate::chunk::bits::{take_varint, take_zigzag};
-use crate::chunk::{self, Chunk};
+use crate::chunk::{self, Chunk, FloatEncoder};
 use crate::codec::ByteReader;
 use crate::error::{HasKind, Kind};
 use crate::model::labels::LabelIter;
@@ -135,6 +135,7 @@ pub(super) struct Restorer {
     /// samples omitted.
     is_part: bool,
     symbols: SymbolReader,
+    scratch: Columns,
 }
 
 impl Restorer {
@@ -144,6 +145,7 @@ impl Restorer {
             exemplars: Vec::new(),
             is_part,
             symbols: SymbolReader::default(),
+            scratch: Columns::default(),
         }
     }
 
@@ -258,7 +260,7 @@ impl Restorer {
         }
         match take_u8(data)? {
             0 => {}
-            1 => restore_open_chunk(series, data)?,
+            1 => restore_open_chunk(series, data, &mut self.scratch)?,
             _ => return Err(SectionError::Malformed("an open-chunk flag is neither 0 nor 1")),
         }
         for _ in 0..take_varint(data)? {
@@ -390,22 +392,23 @@ fn take_window_info(data: &mut &[u8]) -> Result<WindowInfo, SectionError> {
     Ok(WindowInfo { start, generation, state, min_t, max_t, samples: take_varint(data)?, bytes: take_varint(data)? })
 }
 
-/// Re-appends the samples of an open chunk. Encoders are deterministic, so this restores their exact state.
-fn restore_open_chunk(series: &mut MemSeries, data: &mut &[u8]) -> Result<(), SectionError> {
+/// Copies an open chunk of plain floats, and re-appends the samples of any other. Encoders are deterministic, so both
+/// restore their exact state.
+fn restore_open_chunk(series: &mut MemSeries, data: &mut &[u8], columns: &mut Columns) -> Result<(), SectionError> {
     series.window = take_window(data)?;
     series.generation = take_u32(data)?;
     let chunk = Chunk::take(data)?;
     if chunk.last_t() != series.floats.last_t() {
         return Err(SectionError::Malformed("an open chunk does not end at the newest timestamp"));
     }
-    let mut columns = Columns::default();
-    chunk.decode(&mut columns)?;
-    if columns.histograms.is_empty() && columns.starts.is_empty() {
-        columns.timestamps.iter().zip(&columns.values).for_each(|(t, v)| series.floats.push(*t, *v));
+    if chunk.is_row_floats() && !chunk.has_starts() {
+        series.floats = FloatEncoder::resume(&chunk, columns)?;
         return Ok(());
     }
+    columns.clear();
+    chunk.decode(columns)?;
     let mut n = 0;
-    for_each_sample(&columns, |OooSample { t, start, value }| {
+    for_each_sample(columns, |OooSample { t, start, value }| {
         if !columns.starts.is_empty() {
             series.extra().starts.push(n, start);
         }

@@ -1,25 +1,45 @@
-//! Shortens the log.
+//! Shortens the log, and the part of it that a start replays.
 //!
 //! *Terms:* a group *pins* the segments that hold its unpurged entries; *carrying over* rewrites those entries at the
 //! log's end.
 //!
 //! *Flow:* after each new segment, the groups that pin segments due for deletion are snapshotted and purged. Entries
-//! that cannot be purged are carried over.
+//! that cannot be purged are carried over. In between, a group whose entries far outweigh its snapshot gets a new one.
+//! That purges nothing, so a follower or the archive that is behind still finds the entries.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use futures::{StreamExt, stream};
 
-use super::Host;
+use super::{Host, HostInner};
 use crate::raft::error::RaftError;
+use crate::raft::group::Group;
 use crate::raft::index::GroupLog;
+use crate::raft::log_limit::replay_limit;
 
 /// Maximum number of groups snapshotted concurrently.
 const SNAPSHOT_CONCURRENCY: usize = 4;
 /// Larger snapshots wait for the processor rather than the disk. They go one at a time, and leave cores for requests.
 const MAX_CONCURRENT_SNAPSHOT_BYTES: u64 = 16 << 20;
+
+/// Takes the snapshots that are due, until the host is dropped.
+pub(super) async fn run(host: Weak<HostInner>) {
+    let mut has_new_segment = true;
+    while let Some(inner) = host.upgrade() {
+        let shared = inner.shared.clone();
+        match has_new_segment {
+            true => Host { inner }.trim().await,
+            false => Host { inner }.shorten_a_replay().await,
+        }
+        has_new_segment = tokio::select! {
+            biased;
+            () = shared.segment_started.notified() => true,
+            () = shared.replay_grown.notified() => false,
+        };
+    }
+}
 
 impl Host {
     /// Marks all current segments for erasure. `trim` then snapshots their groups in the background, so that the writer
@@ -34,6 +54,23 @@ impl Host {
     #[doc(hidden)]
     pub fn has_kept_entries(&self) -> bool {
         self.inner.has_kept_entries.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::raft) fn has_long_replay(&self, group: &Group) -> bool {
+        let log = &group.inner.log;
+        let limit = replay_limit(self.inner.options.snapshot_log_bytes, log.snapshot_bytes.load(Ordering::Relaxed));
+        log.replay_bytes.load(Ordering::Relaxed) > limit
+    }
+
+    /// Snapshots the group that is most overdue. The others follow at later heartbeats, which spreads the work.
+    async fn shorten_a_replay(&self) {
+        let due = self.groups().into_iter().filter(|group| self.has_long_replay(group));
+        let Some(group) = due.max_by_key(|group| group.inner.log.replay_bytes.load(Ordering::Relaxed)) else { return };
+        // A group that has failed must not take every turn.
+        group.inner.log.replay_bytes.store(0, Ordering::Relaxed);
+        if let Err(e) = group.snapshot().await {
+            tracing::warn!(group = group.id().0, error = %e, "could not take a snapshot");
+        }
     }
 
     /// Releases the oldest segments if the log exceeds its size limit, or if they are to be erased.

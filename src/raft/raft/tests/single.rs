@@ -1,5 +1,6 @@
 //! Groups of one replica on a shared log.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::*;
@@ -77,6 +78,36 @@ async fn a_snapshot_frees_the_log_and_bounds_the_replay() {
     let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
     assert_eq!(journal.entries(), (0..103).map(payload).collect::<Vec<_>>());
     assert_eq!(group.propose(payload(103)).await.unwrap().reply, "104");
+    host.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_small_state_is_snapshotted_long_before_the_log_is_full() {
+    let disk = SimDisk::new(1);
+    let options = || HostOptions { snapshot_log_bytes: 1 << 20, ..options(1) };
+    let (host, group, _) = single_replica(&disk, options()).await.unwrap();
+    let log = Arc::clone(&group.inner.log);
+    let first_segment = log.oldest_segment();
+    let mut written = 0;
+    while log.snapshot_bytes.load(Ordering::Relaxed) == 0 {
+        group.propose(payload(written)).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        written += 1;
+        assert!(written < 3000, "the log has {} bytes", host.log_bytes());
+    }
+    assert_eq!(log.oldest_segment(), first_segment, "followers and the archive may need the entries");
+    // A journal is as large as its entries, so a further snapshot would not pay.
+    for n in written..2 * written {
+        group.propose(payload(n)).await.unwrap();
+        assert!(!host.has_long_replay(&group));
+    }
+    drop(log);
+    host.shutdown().await;
+    disk.crash();
+
+    let (host, group, journal) = single_replica(&disk, options()).await.unwrap();
+    assert_eq!(journal.entries(), (0..2 * written).map(payload).collect::<Vec<_>>());
+    assert_ne!(group.inner.log.snapshot_bytes.load(Ordering::Relaxed), 0);
     host.shutdown().await;
 }
 
