@@ -211,6 +211,11 @@ pub(crate) fn parse(bytes: &[u8], segment: u64) -> Option<Frame<'_>> {
     Some(Frame { head, payload: &bytes[HEADER..end], size: size(payload_len) })
 }
 
+/// The size of the frame that begins `bytes`, if it is one.
+pub(crate) fn claimed_size(bytes: &[u8]) -> usize {
+    size(ByteCursor(bytes).u32().unwrap_or(0) as usize)
+}
+
 impl Frame<'_> {
     /// Decodes the frame's entry; `None` if the frame is not an entry or is malformed.
     pub(crate) fn entry(&self, copy: impl FnOnce(&[u8]) -> Bytes) -> Option<Entry> {

@@ -3,7 +3,7 @@
 //! *Terms:* a *batch* is a group commit; batches are numbered consecutively. A frame's `head` is its header.
 //!
 //! *Invariants:*
-//! - Only the last segment may end in a torn group commit, which is truncated. Any other frame that fails verification
+//! - Only the last segment may end in a torn group commit, which is ignored. Any other frame that fails verification
 //!   is [`RaftError::Corrupt`], never skipped.
 //! - A group commit is written only after the previous one is synced. A bad frame followed by a later group commit was
 //!   therefore once durable, and is corruption even in the last segment.
@@ -13,6 +13,8 @@
 //! *Not here:* writing (`writer`), frame encoding (`frame`).
 
 use std::collections::{BTreeMap, HashMap, HashSet, hash_map};
+use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::codec;
@@ -20,7 +22,7 @@ use super::context::LogContext;
 use super::error::RaftError;
 use super::frame::{self, Frame, FrameKind};
 use super::index::{EntrySlot, FrameLocation, GroupLog, GroupState};
-use super::segment::{HEADER, Segment, SegmentHeader, Segments};
+use super::segment::{HEADER, Segment, SegmentReader, Segments};
 use super::types::{GroupId, LeaderId, LogId, Vote, next_index};
 
 /// The state of the log after recovery.
@@ -53,17 +55,17 @@ pub(crate) struct RecoveredGroup {
     pub(crate) entries: BTreeMap<u64, EntrySlot>,
 }
 
-/// Reads all segments, truncates a torn tail and makes the remainder durable. Waits for space if the disk is full.
+/// Reads all segments up to a torn tail, and makes what it has read durable. Waits for space if the disk is full.
 pub(crate) fn recover(segments: &Segments, shared: &LogContext) -> Result<RecoveredLog, RaftError> {
     segments.remove_leftovers()?;
     let numbers = segments.numbers()?;
     let (mut replay, mut recovered_segments, mut truncated_bytes) = (Replay::default(), Vec::new(), 0);
-    let mut previous: Option<(u64, u64)> = None;
+    let (mut previous, mut buffer) = (None::<(u64, u64)>, Vec::new());
     for (at, &number) in numbers.iter().enumerate() {
         let is_last = at + 1 == numbers.len();
-        let (segment, bytes) = segments.read(number)?;
+        let segment = Arc::new(Segment { number, file: segments.open(number)? });
         let corrupt = |reason: String| RaftError::corrupt(segments.path(number).display(), reason);
-        let header = SegmentHeader::parse(&bytes).ok_or_else(|| corrupt("bad segment header".into()))?;
+        let header = segments.header(number)?.ok_or_else(|| corrupt("bad segment header".into()))?;
         if header.number != number {
             return Err(corrupt(format!("header has segment number {}", header.number)));
         }
@@ -81,19 +83,16 @@ pub(crate) fn recover(segments: &Segments, shared: &LogContext) -> Result<Recove
             Some(_) => {}
         }
         let expected_end = if is_last { None } else { Some(previous_segment_end(segments, numbers[at + 1])?) };
-        let segment = Arc::new(segment);
-        let end = replay.segment(&segment, &bytes, expected_end).map_err(corrupt)?;
-        let segment = if is_last {
-            truncated_bytes = len_without_zeros(&bytes[end..]);
-            // After a crash the tail may be readable yet not durable, so replace the segment with a synced copy.
-            let copy = shared.wait_for_space(|| segments.create(header, &bytes[HEADER..end], false));
-            let what = format!("rewrite log segment {}", segments.path(number).display());
-            let copy = Arc::new(copy.map_err(RaftError::disk(what))?);
-            replay.relocate_entries(&segment, &copy);
-            copy
-        } else {
-            segment
-        };
+        let disk_error = |action| RaftError::disk(format!("{action} log segment {}", segments.path(number).display()));
+        let mut reader = SegmentReader::new(&segment, &mut buffer).map_err(disk_error("read"))?;
+        let frames = replay.segment(&segment, &mut reader, expected_end).map_err(disk_error("read"))?;
+        let Range { start: last_commit, end } = frames.map_err(corrupt)?;
+        if is_last {
+            truncated_bytes = len_without_zeros(reader.from(end, usize::MAX).map_err(disk_error("read"))?);
+            // The last group commit may be readable yet not durable. After a failed sync, only a new write makes it so.
+            let commit = &reader.from(last_commit, end - last_commit).map_err(disk_error("read"))?[..end - last_commit];
+            shared.wait_for_space(|| segments.rewrite(&segment, last_commit, commit)).map_err(disk_error("rewrite"))?;
+        }
         recovered_segments.push((segment, end as u64));
         previous = Some((number, end as u64));
     }
@@ -118,32 +117,41 @@ pub(crate) fn len_without_zeros(bytes: &[u8]) -> u64 {
 }
 
 impl Replay {
-    /// Applies a segment's frames and returns their end offset. `end` is the offset that the next segment's header
-    /// expects; `None` for the last segment, which may have a torn tail.
-    fn segment(&mut self, segment: &Arc<Segment>, bytes: &[u8], end: Option<u64>) -> Result<usize, String> {
+    /// Applies a segment's frames. Returns the offsets of the last group commit, or how the segment is corrupt. `end` is
+    /// the offset that the next segment's header expects; `None` for the last segment, which may have a torn tail.
+    fn segment(
+        &mut self,
+        segment: &Arc<Segment>,
+        reader: &mut SegmentReader<'_>,
+        end: Option<u64>,
+    ) -> io::Result<Result<Range<usize>, String>> {
         self.checkpointed.clear();
-        let mut at = HEADER;
-        let stop = end.map_or(bytes.len(), |e| e as usize);
+        let (mut at, mut last_commit, stop) = (HEADER, HEADER, end.map_or(reader.len, |e| e as usize));
         while at < stop {
-            let frame = bytes.get(at..).and_then(|rest| frame::parse(rest, segment.number));
+            let claimed_size = frame::claimed_size(reader.from(at, frame::HEADER)?);
+            let bytes = reader.from(at, claimed_size)?;
             let is_in_sequence = |f: &Frame<'_>| {
                 let starts_next_commit = f.head.is_first_of_batch() && f.head.batch == self.last_batch + 1;
                 starts_next_commit || (f.head.batch == self.last_batch && !f.head.is_first_of_batch())
             };
             // A final frame without its padding also counts as torn.
-            let is_complete = |f: &Frame<'_>| at + f.size <= bytes.len();
-            let Some(frame) = frame.filter(is_in_sequence).filter(is_complete) else {
-                return match end {
+            let is_complete = |f: &Frame<'_>| f.size <= bytes.len();
+            let Some(frame) = frame::parse(bytes, segment.number).filter(is_in_sequence).filter(is_complete) else {
+                return Ok(match end {
                     Some(_) => Err(format!("bad frame at byte {at} of {stop}")),
-                    None => self.check_torn_tail(bytes, at, segment.number),
-                };
+                    None => {
+                        self.check_torn_tail(reader.from(at, usize::MAX)?, at, segment.number).map(|()| last_commit..at)
+                    }
+                });
             };
+            last_commit = if frame.head.is_first_of_batch() { at } else { last_commit };
             self.last_batch = frame.head.batch;
-            self.apply(&frame, Self::location(segment, at, &frame))
-                .map_err(|reason| format!("frame at byte {at}: {reason}"))?;
+            if let Err(reason) = self.apply(&frame, Self::location(segment, at, &frame)) {
+                return Ok(Err(format!("frame at byte {at}: {reason}")));
+            }
             at += frame.size;
         }
-        if end.is_some_and(|e| e as usize != at) { Err(format!("frames end at byte {at}, not {stop}")) } else { Ok(at) }
+        Ok(if at == stop { Ok(last_commit..at) } else { Err(format!("frames end at byte {at}, not {stop}")) })
     }
 
     /// The location of the frame at byte `at` of a segment.
@@ -152,14 +160,14 @@ impl Replay {
         FrameLocation { segment: Arc::clone(segment), offset: at as u64, len }
     }
 
-    /// Returns `at` as the end of the log, or an error if a later group commit follows the bad frame at `at`. The bad
+    /// Fails if a later group commit follows the bad frame that begins `bytes`, at byte `at` of its segment. The bad
     /// frame may continue the current group commit or start the next, and may even parse if only its padding is torn.
-    pub(crate) fn check_torn_tail(&self, bytes: &[u8], at: usize, segment: u64) -> Result<usize, String> {
+    pub(crate) fn check_torn_tail(&self, bytes: &[u8], at: usize, segment: u64) -> Result<(), String> {
         // Payload bytes can look like the header of a long frame, whose checksum is costly to verify. So parse a
         // candidate frame only if its commit number is plausible.
-        let plausible_batches = self.last_batch + 1..=self.last_batch + 1 + (bytes.len() / frame::HEADER) as u64;
+        let plausible_batches = self.last_batch + 1..=self.last_batch + 1 + ((at + bytes.len()) / frame::HEADER) as u64;
         let mut offset = at;
-        while let Some(rest) = bytes.get(offset..).filter(|rest| rest.len() >= frame::HEADER) {
+        while let Some(rest) = bytes.get(offset - at..).filter(|rest| rest.len() >= frame::HEADER) {
             if frame::claimed_batch(rest).is_some_and(|batch| plausible_batches.contains(&batch))
                 && let Some(later) = frame::parse(rest, segment)
                 && (later.head.batch > self.last_batch + 1
@@ -170,17 +178,7 @@ impl Replay {
             // Frames are padded to multiples of 8 bytes.
             offset += 8;
         }
-        Ok(at)
-    }
-
-    /// Points the entries of segment `from` at its copy `to`.
-    fn relocate_entries(&mut self, from: &Arc<Segment>, to: &Arc<Segment>) {
-        for group in self.groups.values_mut() {
-            let locations = group.entries.values_mut().filter_map(|slot| slot.location.as_mut());
-            for location in locations.filter(|location| Arc::ptr_eq(&location.segment, from)) {
-                location.segment = Arc::clone(to);
-            }
-        }
+        Ok(())
     }
 
     pub(crate) fn apply(&mut self, frame: &Frame<'_>, location: FrameLocation) -> Result<(), String> {

@@ -247,7 +247,7 @@ impl Replay {
                 // A group commit interrupted by a crash is not damage.
                 None if bad_from.is_none()
                     && end.is_none()
-                    && self.check_torn_tail(bytes, at, segment.number).is_ok() =>
+                    && self.check_torn_tail(&bytes[at..], at, segment.number).is_ok() =>
                 {
                     return len_without_zeros(&bytes[at..]);
                 }

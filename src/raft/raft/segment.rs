@@ -7,6 +7,7 @@
 //! *Not here:* the frames (`frame`), which segments are needed (`writer`).
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,6 +57,34 @@ impl SegmentHeader {
         }
         let mut input = ByteCursor(covered.get(8..)?);
         Some(Self { number: input.counter()?, previous_end: input.u64()?, previous_batch: input.counter()? })
+    }
+}
+
+/// Reads a segment through a small buffer: fresh memory for all of it would cost more than reading it.
+pub(crate) struct SegmentReader<'a> {
+    file: &'a dyn DiskFile,
+    pub(crate) len: usize,
+    buffer: &'a mut Vec<u8>,
+    /// The offsets that the buffer holds.
+    held: Range<usize>,
+}
+
+impl<'a> SegmentReader<'a> {
+    const READ_BYTES: usize = 256 << 10;
+
+    pub(crate) fn new(segment: &'a Segment, buffer: &'a mut Vec<u8>) -> io::Result<Self> {
+        Ok(Self { file: &*segment.file, len: segment.file.len()? as usize, buffer, held: 0..0 })
+    }
+
+    /// The bytes from offset `at`: at least `wanted`, unless the file ends before.
+    pub(crate) fn from(&mut self, at: usize, wanted: usize) -> io::Result<&[u8]> {
+        let (at, end) = (at.min(self.len), at.saturating_add(wanted).min(self.len));
+        if at < self.held.start || end > self.held.end {
+            self.held = at..end.max(at + Self::READ_BYTES).min(self.len);
+            self.buffer.resize(self.buffer.len().max(self.held.len()), 0);
+            self.file.read_exact_at(at as u64, &mut self.buffer[..self.held.len()])?;
+        }
+        Ok(&self.buffer[at - self.held.start..self.held.len()])
     }
 }
 
@@ -119,18 +148,6 @@ impl Segments {
         Ok(read.ok().and_then(|()| SegmentHeader::parse(&bytes)))
     }
 
-    /// Reads a whole segment.
-    pub(crate) fn read(&self, number: u64) -> Result<(Segment, Vec<u8>), RaftError> {
-        let path = self.path(number);
-        let read = || -> io::Result<_> {
-            let file = self.disk.open(&path)?;
-            let mut bytes = vec![0; file.len()? as usize];
-            file.read_exact_at(0, &mut bytes)?;
-            Ok((Segment { number, file }, bytes))
-        };
-        read().map_err(RaftError::disk(format!("read log segment {}", path.display())))
-    }
-
     pub(crate) fn open(&self, number: u64) -> Result<Arc<dyn DiskFile>, RaftError> {
         let path = self.path(number);
         self.disk.open(&path).map_err(RaftError::disk(format!("open log segment {}", path.display())))
@@ -159,6 +176,13 @@ impl Segments {
         self.disk.rename(&temp, &path)?;
         self.disk.sync_dir(&self.dir)?;
         Ok(Segment { number: header.number, file })
+    }
+
+    /// Makes a segment's name durable, and the `bytes` that it already has at offset `at`.
+    pub(crate) fn rewrite(&self, segment: &Segment, at: usize, bytes: &[u8]) -> io::Result<()> {
+        segment.file.write_at(at as u64, bytes)?;
+        segment.file.sync()?;
+        self.disk.sync_dir(&self.dir)
     }
 
     /// Durably removes a segment. With `recycle`, its file becomes the spare unless one exists.
