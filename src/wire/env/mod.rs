@@ -21,6 +21,8 @@ pub mod descriptors;
 #[doc(hidden)]
 pub mod disk;
 #[doc(hidden)]
+pub mod durations;
+#[doc(hidden)]
 pub mod long_work;
 #[doc(hidden)]
 pub mod machine;

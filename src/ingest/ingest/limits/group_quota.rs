@@ -1,8 +1,8 @@
 //! Takes new series through the limits of their *groups*: their metric, their label sets, and last their tenant.
 //!
-//! *Invariants:* a group's count is the last poll plus the grants since, so its limit holds for concurrent requests.
+//! *Invariants:* a series counts against its tenant's limit only after its other groups have admitted it.
 //!
-//! *Not here:* the decision (`claims`), the tenant's count (`series_quota`).
+//! *Not here:* the decision (`claims`), the coordinator (`series_quota`) and its counts (`counter`).
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::admit::describe;
-use super::claims::{Admissions, COMMON_PARTS, MEMORY, Part, USUAL_BUCKETS, Unit, refused};
+use super::claims::{COMMON_PARTS, MEMORY, Part, USUAL_BUCKETS, Unit, refused};
 use super::explosion::{Explosion, blame};
 use super::series_budget::SeriesReservation;
-use super::series_quota::{GRANT_TTL, MAX_COUNT_AGE, REFRESH_INTERVAL, SeriesQuotas};
+use super::series_quota::SeriesQuotas;
 use crate::config::{Limits, LiveConfig};
 use crate::env::LongLock;
 use crate::ingest::shard::ingester::IngestRequest;
@@ -29,18 +29,9 @@ const REST: &str = "*";
 #[derive(Default)]
 pub struct GroupQuotas {
     config: LiveConfig,
-    counts: Mutex<BTreeMap<(TenantId, String), Count>>,
     /// What exploded when a tenant had so many series. A sweep drops it unless it has refused series lately.
     pub(super) explosions: Mutex<BTreeMap<TenantId, (u64, Arc<Explosion>)>>,
     pub(crate) problems: Register,
-}
-
-#[derive(Default)]
-struct Count {
-    series: u64,
-    polled_at: Duration,
-    recent_grants: Vec<(Duration, u64)>,
-    admissions: Admissions,
 }
 
 impl GroupQuotas {
@@ -141,53 +132,15 @@ impl SeriesQuotas {
 
     #[doc(hidden)]
     pub fn sweep(&self, now: Duration) {
-        self.groups.counts.lock().retain(|_, count| now < count.polled_at + MEMORY);
         self.groups.explosions.lock().retain(|_, (_, it)| it.refused_at.lock().is_some_and(|at| now < at + MEMORY));
-        self.coordinators.lock().retain(|_, coordinator| now < coordinator.asked_at + MEMORY);
-    }
-
-    /// Decides as the coordinator, or answers its poll.
-    pub(super) async fn answer_groups(&self, tenant: &TenantId, groups: &[SeriesGroup]) -> Vec<GroupReply> {
-        if groups.iter().all(|group| group.wanted == 0 && group.claims.is_empty()) {
-            return self.count_groups(tenant, groups);
-        }
-        let (began, key) = (self.clock.monotonic(), |group: &SeriesGroup| (tenant.clone(), group.key.clone()));
-        let is_stale = |group: &&SeriesGroup| {
-            self.groups.counts.lock().get(&key(group)).is_none_or(|count| {
-                let fits = count.admissions.fits(group, count.series);
-                began >= count.polled_at + if fits { MAX_COUNT_AGE } else { REFRESH_INTERVAL }
-            })
-        };
-        let bare = |group: &SeriesGroup| SeriesGroup { key: group.key.clone(), ..SeriesGroup::default() };
-        let stale = Vec::from_iter(groups.iter().filter(is_stale).map(bare));
-        let poll = QuotaRequest { tenant: tenant.to_string(), groups: stale.clone(), ..QuotaRequest::default() };
-        let replies = if stale.is_empty() { Vec::new() } else { self.poll(self.coordinators_of(tenant), poll).await };
-        let replies = replies.into_iter().map(|(_, reply)| reply.groups);
-        let replies = Vec::from_iter(replies.chain([self.count_groups(tenant, &stale)]));
-        let (mut counts, now) = (self.groups.counts.lock(), self.clock.monotonic());
-        for (at, group) in stale.iter().enumerate() {
-            // Any replica counts, so that a shard does while it has no leader.
-            let mut by_shard = BTreeMap::new();
-            for (shard, &series) in replies.iter().filter_map(|groups| groups.get(at)).flat_map(|of| &of.by_shard) {
-                by_shard.entry(shard).and_modify(|most| *most = series.max(*most)).or_insert(series);
-            }
-            let (count, polled) = (counts.entry(key(group)).or_default(), by_shard.values().sum());
-            // The poll may or may not have seen the latest grants.
-            count.recent_grants.retain(|(at, _)| *at + GRANT_TTL > began);
-            let recent: u64 = count.recent_grants.iter().map(|(_, series)| series).sum();
-            (count.series, count.polled_at) = (count.series.clamp(polled, polled + recent), began);
-        }
-        Vec::from_iter(groups.iter().map(|group| {
-            let count = counts.entry(key(group)).or_default();
-            let reply = count.admissions.decide(group, count.series, now);
-            count.series += reply.series;
-            count.recent_grants.push((now, reply.series));
-            reply
-        }))
+        self.coordinators.lock().retain(|_, coordinator| {
+            coordinator.counters.retain(|_, counter| now < counter.asked_at + MEMORY);
+            !coordinator.counters.is_empty()
+        });
     }
 
     /// The active series of each group in this node's replicas.
-    fn count_groups(&self, tenant: &TenantId, groups: &[SeriesGroup]) -> Vec<GroupReply> {
+    pub(super) fn count_groups(&self, tenant: &TenantId, groups: &[SeriesGroup]) -> Vec<GroupReply> {
         let (shards, limits) = (self.shards.all(), self.groups.config.limits_of(tenant));
         let sets = Vec::from_iter(limits.limits_per_label_set.iter().map(|entry| Labels::from_pairs(&entry.label_set)));
         let sets = Vec::from_iter(sets.iter().map(Labels::canonical).filter(|set| !set.is_empty()));

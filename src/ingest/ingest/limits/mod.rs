@@ -3,6 +3,7 @@
 #[doc(hidden)]
 pub mod admit;
 mod claims;
+mod counter;
 mod explosion;
 #[doc(hidden)]
 pub mod gate;

@@ -5,9 +5,7 @@
 //! - A tenant's *quota coordinator* is the node that grants quota for new series to the shard leaders.
 //!
 //! *Invariants:*
-//! - The coordinator decides (`claims`) on the active and granted series that it knows of. Each shard counts once,
-//!   also while no node or two nodes report leading it.
-//! - The coordinator denies a request only on counts that it polled from all nodes within [`REFRESH_INTERVAL`].
+//! - The coordinator decides (`claims`) by a `counter` for each group of series. The tenant is the group without a key.
 //! - If the coordinator does not respond, the next node in rank takes over, and finally the requesting node itself. The
 //!   loss of a coordinator therefore never blocks new series.
 //! - Existing series need no quota, even if they move to a new epoch (`moved_series`).
@@ -26,8 +24,9 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::claims::Admissions;
+use super::counter::Counter;
 use super::series_budget::SeriesBudgets;
+use crate::env::durations::UNREACHABLE_AFTER;
 use crate::env::{Clock, LongLock};
 use crate::ingest::limits::group_quota::GroupQuotas;
 use crate::ingest::shard::ingester::Shard;
@@ -42,15 +41,6 @@ use crate::proto::v1::{GroupReply, QuotaReply, QuotaRequest, ReplicaSeries, Seri
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of the coordinator's poll of another node.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Minimum interval between polls of all nodes' series counts, while leaders are stable.
-pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Older counts are polled again even far below the limit: nodes report no series while a tenant has no limit.
-pub(super) const MAX_COUNT_AGE: Duration = Duration::from_secs(30);
-/// The coordinator stops counting a grant after this time, even if the node has not yet reported a count that includes
-/// it.
-pub(super) const GRANT_TTL: Duration = Duration::from_secs(2);
-/// A node that has not responded to probes for this long is not chosen as coordinator.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// Sends a quota request. Returns `None` if the node does not respond or does not support quotas.
 pub type SendQuotaRequest = Arc<dyn Fn(NodeId, QuotaRequest) -> BoxFuture<'static, Option<QuotaReply>> + Send + Sync>;
@@ -97,108 +87,28 @@ pub struct QuotaGrant {
 /// The coordinator's view of a tenant's series.
 #[derive(Debug, Default)]
 pub struct QuotaCoordinator {
-    nodes: BTreeMap<NodeId, NodeSeriesCount>,
-    /// When all nodes were last polled. Cleared when a shard's leader changes.
-    refreshed_at: Option<Duration>,
-    /// When a shard's leader last changed. For [`GRANT_TTL`] after that, every denial needs a new poll, because rows in
-    /// flight to the old leader request quota again and could count twice.
-    leader_changed_at: Option<Duration>,
-
-    admissions: Admissions,
-    /// When a node last requested quota.
-    pub(super) asked_at: Duration,
-}
-
-/// The series of a tenant on one node.
-#[derive(Debug, Default)]
-struct NodeSeriesCount {
-    /// Series in the shards that the node leads: the active ones, and those that are granted but not applied yet.
-    active: u64,
-    /// Hash of the set of shards that the node leads.
-    led_shards: u64,
-    replicas: Vec<ReplicaSeries>,
-    /// The last grant and its time. The node may not have received it yet.
-    granted: Option<(QuotaGrant, Duration)>,
-    /// When the node last reported its count.
-    reported_at: Duration,
-}
-
-impl QuotaCoordinator {
-    /// The series that the nodes have reported, each at its own moment.
-    fn reported(&self) -> u64 {
-        let (mut shards, mut in_flight, mut of_earlier_releases) = (BTreeMap::<u64, (bool, u64)>::new(), 0, 0);
-        for count in self.nodes.values() {
-            let led: u64 = count.replicas.iter().filter(|it| it.is_leader).map(|it| it.series).sum();
-            let rest = if count.replicas.is_empty() { &mut of_earlier_releases } else { &mut in_flight };
-            *rest += count.active.saturating_sub(led);
-            for replica in &count.replicas {
-                // A leader goes first, because a follower may have applied series that the leader reported as in flight.
-                let best = shards.entry(replica.group).or_default();
-                *best = (replica.is_leader, replica.series).max(*best);
-            }
-        }
-        let [led, others] =
-            [true, false].map(|is_led| shards.values().filter(|it| it.0 == is_led).map(|it| it.1).sum::<u64>());
-        // Earlier releases do not tell which of the other shards they lead.
-        in_flight + led + others.max(of_earlier_releases)
-    }
-
-    fn total(&self, now: Duration) -> u64 {
-        let is_pending = |(_, at): &&(QuotaGrant, Duration)| now.saturating_sub(*at) < GRANT_TTL;
-        let granted =
-            |count: &NodeSeriesCount| count.granted.as_ref().filter(is_pending).map_or(0, |(grant, _)| grant.series);
-        self.reported() + self.nodes.values().map(granted).sum::<u64>()
-    }
-
-    /// Like [`QuotaCoordinator::total`], with expired grants too. Until the next poll, they are the only sign of the
-    /// series that were created with them.
-    fn upper_bound(&self) -> u64 {
-        self.reported() + self.nodes.values().filter_map(|count| Some(count.granted?.0.series)).sum::<u64>()
-    }
-
-    /// Records a node's series count, which includes its grants up to sequence number `usage.accounted`.
-    fn record(&mut self, node: NodeId, usage: QuotaReply, now: Duration) {
-        let count = self.nodes.entry(node).or_default();
-        if count.led_shards != usage.led_shards {
-            (self.refreshed_at, self.leader_changed_at) = (None, Some(now));
-        }
-        (count.active, count.led_shards, count.reported_at) = (usage.active, usage.led_shards, now);
-        count.granted = count.granted.take().filter(|(grant, _)| grant.sequence > usage.accounted);
-        count.replicas = usage.replicas;
-    }
-
-    /// Records a poll, started at `polled_at`, of all nodes other than `except`. Nodes that did not respond are
-    /// forgotten. A count from a quota request made since `polled_at` may be newer, and is kept.
-    fn refresh(&mut self, responses: &[(NodeId, QuotaReply)], except: NodeId, polled_at: Duration, now: Duration) {
-        let is_older = |count: &NodeSeriesCount| count.reported_at < polled_at;
-        let responded = |node: &NodeId| responses.iter().any(|(other, _)| other == node);
-        self.nodes.retain(|node, count| *node == except || !is_older(count) || responded(node));
-        for (node, reply) in responses {
-            if self.nodes.get(node).is_none_or(is_older) {
-                self.record(*node, reply.clone(), now);
-            }
-        }
-        self.refreshed_at = Some(now);
-    }
-
-    /// Grants the requested quota if it is available. Otherwise grants the remainder if `allow_partial` is set, or
-    /// returns `None`.
-    fn grant(&mut self, request: &QuotaRequest, now: Duration, allow_partial: bool) -> Option<GroupReply> {
-        // A node sends a tenant's requests one at a time, so this one supersedes its previous grant.
-        self.nodes.entry(NodeId(request.node)).or_default().granted = None;
-        let (used, demand) = (self.total(now), demand(request));
-        if !allow_partial && !self.admissions.fits(&demand, used) {
-            return None;
-        }
-        let decision = self.admissions.decide(&demand, used, now);
-        let grant = QuotaGrant { series: decision.series, sequence: request.sequence };
-        self.nodes.entry(NodeId(request.node)).or_default().granted = Some((grant, now));
-        Some(decision)
-    }
+    /// By the key of their group.
+    pub(super) counters: BTreeMap<String, Counter>,
 }
 
 fn demand(QuotaRequest { limit, wanted, claims, .. }: &QuotaRequest) -> SeriesGroup {
     SeriesGroup { limit: *limit, wanted: *wanted, claims: claims.clone(), ..SeriesGroup::default() }
+}
+
+fn decide_all(
+    counters: &mut BTreeMap<String, Counter>,
+    demands: &[SeriesGroup],
+    grantee: Option<(NodeId, u64)>,
+    now: Duration,
+) -> Vec<GroupReply> {
+    demands.iter().map(|demand| counters.entry(demand.key.clone()).or_default().decide(demand, grantee, now)).collect()
+}
+
+/// The count of the group at position `at` of a poll, in the form of a tenant's count.
+fn report_of(reply: &QuotaReply, at: usize) -> QuotaReply {
+    let Some(group) = reply.groups.get(at) else { return reply.clone() };
+    let replica = |(group, series): (&u64, &u64)| ReplicaSeries { group: *group, series: *series, is_leader: false };
+    QuotaReply { replicas: group.by_shard.iter().map(replica).collect(), ..QuotaReply::default() }
 }
 
 impl SeriesQuotas {
@@ -243,14 +153,23 @@ impl SeriesQuotas {
     #[metrolith_macros::boxed]
     pub async fn handle(&self, request: QuotaRequest) -> QuotaReply {
         let Ok(tenant) = TenantId::new(&request.tenant) else { return QuotaReply::default() };
-        if !request.groups.is_empty() {
-            return QuotaReply { groups: self.answer_groups(&tenant, &request.groups).await, ..QuotaReply::default() };
-        }
         if request.node != 0 {
-            let GroupReply { series, admitted, .. } = self.decide(&tenant, &request).await;
-            return QuotaReply { granted: series, admitted, ..QuotaReply::default() };
+            let decision = self.decide(&tenant, &[demand(&request)], Some(&request)).await.pop().unwrap_or_default();
+            return QuotaReply { granted: decision.series, admitted: decision.admitted, ..QuotaReply::default() };
         }
-        QuotaReply { moved: self.shards.in_sealed_shards(&tenant, &request.hashes), ..self.local_usage(&tenant) }
+        if request.groups.iter().any(|group| group.wanted > 0 || !group.claims.is_empty()) {
+            return QuotaReply { groups: self.decide(&tenant, &request.groups, None).await, ..QuotaReply::default() };
+        }
+        self.answer_poll(&tenant, &request)
+    }
+
+    fn answer_poll(&self, tenant: &TenantId, poll: &QuotaRequest) -> QuotaReply {
+        match poll.groups.is_empty() {
+            true => {
+                QuotaReply { moved: self.shards.in_sealed_shards(tenant, &poll.hashes), ..self.local_usage(tenant) }
+            }
+            false => QuotaReply { groups: self.count_groups(tenant, &poll.groups), ..QuotaReply::default() },
+        }
     }
 
     /// The tenant's candidate coordinators: the reachable stateful nodes, ranked by a hash of tenant and node id.
@@ -264,40 +183,56 @@ impl SeriesQuotas {
         coordinators
     }
 
-    /// Decides, as coordinator, how many of the requested series to grant.
-    async fn decide(&self, tenant: &TenantId, request: &QuotaRequest) -> GroupReply {
-        if let Some(granted) = self.decide_from_cache(tenant, request) {
-            return granted;
+    /// Decides, as coordinator, how many series to grant to each group. Only the request for a tenant names its `asker`.
+    async fn decide(
+        &self,
+        tenant: &TenantId,
+        demands: &[SeriesGroup],
+        asker: Option<&QuotaRequest>,
+    ) -> Vec<GroupReply> {
+        let began = self.clock.monotonic();
+        let grantee = asker.map(|asker| (NodeId(asker.node), asker.sequence));
+        let mut stale = Vec::new();
+        {
+            let mut coordinators = self.coordinators.lock();
+            let counters = &mut coordinators.entry(tenant.clone()).or_default().counters;
+            let needs_poll =
+                |demand: &&SeriesGroup| counters.get(&demand.key).is_none_or(|it| it.needs_poll(demand, began));
+            let bare = |demand: &SeriesGroup| SeriesGroup { key: demand.key.clone(), ..SeriesGroup::default() };
+            stale.extend(demands.iter().filter(needs_poll).map(bare));
+            if stale.is_empty() {
+                return decide_all(counters, demands, grantee, began);
+            }
         }
-        let (polled_at, node) = (self.clock.monotonic(), NodeId(request.node));
-        let nodes = Vec::from_iter(self.views.current().stateful_nodes().map(|it| it.id).filter(|id| *id != node));
-        let mut others = Vec::from_iter(nodes.contains(&self.me).then(|| (self.me, self.local_usage(tenant))));
-        others.extend(self.poll(nodes, QuotaRequest { tenant: tenant.to_string(), ..QuotaRequest::default() }).await);
+        let replies = self.count_everywhere(tenant, &stale, asker).await;
         let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
-        let coordinator = coordinators.entry(tenant.clone()).or_default();
-        coordinator.refresh(&others, node, polled_at, now);
-        coordinator.grant(request, now, true).unwrap_or_default()
+        let counters = &mut coordinators.entry(tenant.clone()).or_default().counters;
+        for (at, group) in stale.into_iter().enumerate() {
+            let reports = Vec::from_iter(replies.iter().map(|(node, reply)| (*node, report_of(reply, at))));
+            counters.entry(group.key).or_default().record_poll(&reports, began);
+        }
+        decide_all(counters, demands, grantee, now)
     }
 
-    /// Decides without polling if possible: grants the full request, or the remainder if the counts are fresh.
-    fn decide_from_cache(&self, tenant: &TenantId, request: &QuotaRequest) -> Option<GroupReply> {
-        let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
-        let coordinator = coordinators.entry(tenant.clone()).or_default();
-        let usage = QuotaReply {
-            active: request.active,
-            accounted: request.sequence,
-            led_shards: request.led_shards,
-            replicas: request.replicas.clone(),
-            ..QuotaReply::default()
-        };
-        coordinator.record(NodeId(request.node), usage, now);
-        coordinator.asked_at = now;
-        let age = coordinator.refreshed_at.map(|at| now.saturating_sub(at)).filter(|age| *age < MAX_COUNT_AGE)?;
-        if age >= REFRESH_INTERVAL && !coordinator.admissions.fits(&demand(request), coordinator.upper_bound()) {
-            return None;
-        }
-        let has_stable_leaders = coordinator.leader_changed_at.is_none_or(|at| now.saturating_sub(at) >= GRANT_TTL);
-        coordinator.grant(request, now, has_stable_leaders && age < REFRESH_INTERVAL)
+    /// Polls all nodes for the series of `groups`, or of the tenant if there is an `asker`. That has sent its own count.
+    async fn count_everywhere(
+        &self,
+        tenant: &TenantId,
+        groups: &[SeriesGroup],
+        asker: Option<&QuotaRequest>,
+    ) -> Vec<(NodeId, QuotaReply)> {
+        let groups = if asker.is_some() { Vec::new() } else { groups.to_vec() };
+        let poll = QuotaRequest { tenant: tenant.to_string(), groups, ..QuotaRequest::default() };
+        let mut replies = Vec::from_iter(asker.map(|QuotaRequest { node, active, sequence, replicas, .. }| {
+            // A node sends a tenant's requests one at a time, so it has received or given up all earlier grants.
+            let usage = QuotaReply { active: *active, accounted: sequence.saturating_sub(1), ..QuotaReply::default() };
+            (NodeId(*node), QuotaReply { replicas: replicas.clone(), ..usage })
+        }));
+        let is_polled = |node: &NodeId| asker.is_none_or(|asker| asker.node != node.0);
+        let nodes = Vec::from_iter(self.views.current().stateful_nodes().map(|node| node.id).filter(is_polled));
+        replies.extend(nodes.contains(&self.me).then(|| (self.me, self.answer_poll(tenant, &poll))));
+        replies.extend(self.poll(nodes, poll).await);
+        replies
     }
 
     /// Sends a request to `nodes`, other than this one. Nodes that do not respond are omitted.
@@ -330,6 +265,7 @@ impl SeriesQuotas {
             replicas.borrow().iter().filter(|it| it.is_leader).map(|it| it.series).sum()
         });
         let replicas = replicas.into_inner();
+        // Coordinators of earlier releases poll again when this changes.
         let led_shards =
             self.led_replicas().iter().fold(0, |all, shard| all ^ xxh3_64(&shard.group.id().0.to_le_bytes()));
         QuotaReply { active, accounted, led_shards, replicas, ..QuotaReply::default() }
@@ -407,12 +343,12 @@ mod tests {
             Box::pin(async move { Some(QuotaReply { active, accounted: 1, ..QuotaReply::default() }) })
         }));
         let clock = Arc::new(ManualClock::at(0));
-        let (quotas, tenant) = (SeriesQuotas { clock: clock.clone(), ..quotas }, TenantId::new("t").unwrap());
-        let request = |node, wanted| QuotaRequest { node, wanted, sequence: 1, limit: 10, ..QuotaRequest::default() };
-        assert_eq!(quotas.decide(&tenant, &request(2, 7)).await.series, 7);
+        let quotas = SeriesQuotas { clock: clock.clone(), ..quotas };
+        let request = |node, wanted| QuotaRequest { limit: 10, ..quota_request(node, 1, wanted) };
+        assert_eq!(quotas.handle(request(2, 7)).await.granted, 7);
         on_node_two.store(7, Ordering::Relaxed);
         clock.set(10_000);
-        assert_eq!(quotas.decide(&tenant, &request(3, 5)).await.series, 3);
+        assert_eq!(quotas.handle(request(3, 5)).await.granted, 3);
     }
 
     #[tokio::test]
@@ -424,31 +360,11 @@ mod tests {
             Box::pin(async move { Some(usage(active, 0)) })
         }));
         let clock = Arc::new(ManualClock::at(0));
-        let (quotas, tenant) = (SeriesQuotas { clock: clock.clone(), ..quotas }, TenantId::new("t").unwrap());
-        assert_eq!(quotas.decide(&tenant, &quota_request(3, 1, 5)).await.series, 5);
+        let quotas = SeriesQuotas { clock: clock.clone(), ..quotas };
+        assert_eq!(quotas.handle(quota_request(3, 1, 5)).await.granted, 5);
         on_node_two.store(1000, Ordering::Relaxed);
         clock.set(60_000);
-        assert_eq!(quotas.decide(&tenant, &quota_request(3, 2, 5)).await.series, 0);
-    }
-
-    #[tokio::test]
-    async fn all_nodes_are_polled_before_each_partial_grant_while_leaders_change() {
-        let poll_count = Arc::new(AtomicU64::default());
-        let counter = Arc::clone(&poll_count);
-        let quotas = first_of_three_nodes(Arc::new(move |_, _| {
-            counter.fetch_add(1, Ordering::Relaxed);
-            Box::pin(async { Some(usage(6, 1)) })
-        }));
-        let clock = Arc::new(ManualClock::at(0));
-        let (quotas, tenant) = (SeriesQuotas { clock: clock.clone(), ..quotas }, TenantId::new("t").unwrap());
-        let mut polls = Vec::new();
-        for (sequence, now_ms) in [(1, 0), (2, 0), (3, 2000), (4, 2000)] {
-            clock.set(now_ms);
-            let request = QuotaRequest { wanted: 5, limit: 10, led_shards: 7, ..quota_request(2, sequence, 0) };
-            assert_eq!(quotas.decide(&tenant, &request).await.series, 4);
-            polls.push(poll_count.load(Ordering::Relaxed));
-        }
-        assert_eq!(polls, [1, 2, 3, 3]);
+        assert_eq!(quotas.handle(quota_request(3, 2, 5)).await.granted, 0);
     }
 
     #[tokio::test]
@@ -500,81 +416,5 @@ mod tests {
 
     fn usage(active: u64, accounted: u64) -> QuotaReply {
         QuotaReply { active, accounted, ..QuotaReply::default() }
-    }
-
-    #[test]
-    fn a_grant_counts_until_its_node_confirms_it() {
-        let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
-        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), now, false).map(|it| it.series), Some(600));
-        assert_eq!(coordinator.grant(&quota_request(2, 1, 600), now, false).map(|it| it.series), None);
-        assert_eq!(coordinator.grant(&quota_request(2, 1, 600), now, true).map(|it| it.series), Some(400));
-        coordinator.record(NodeId(1), usage(0, 0), now);
-        assert_eq!(coordinator.total(now), 1000, "the first node has not received its grant yet");
-        coordinator.record(NodeId(1), usage(600, 1), now);
-        assert_eq!(coordinator.total(now), 1000);
-        coordinator.record(NodeId(2), usage(300, 1), now);
-        assert_eq!(coordinator.total(now), 900, "100 of the granted series already existed");
-    }
-
-    #[test]
-    fn a_stale_poll_response_is_ignored() {
-        let mut coordinator = QuotaCoordinator::default();
-        let at = Duration::from_millis;
-        // A poll for node 1 starts at 10, and node 2 obtains quota before it completes.
-        coordinator.record(NodeId(1), usage(0, 1), at(10));
-        for (sequence, active) in [(1, 0), (2, 300)] {
-            coordinator.record(NodeId(2), usage(active, sequence), at(11));
-            assert_eq!(
-                coordinator.grant(&quota_request(2, sequence, 300), at(11), true).map(|it| it.series),
-                Some(300)
-            );
-        }
-        coordinator.refresh(&[(NodeId(2), usage(0, 0))], NodeId(1), at(10), at(12));
-        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), at(12), true).map(|it| it.series), Some(400));
-        // Later node 2 reports no series, and node 1 counts as empty because it does not respond.
-        coordinator.refresh(&[(NodeId(2), usage(0, 2))], NodeId(3), at(20), at(21));
-        assert_eq!(coordinator.total(at(21)), 0);
-    }
-
-    #[test]
-    fn a_leader_change_forces_a_new_poll() {
-        let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
-        let led_shards = |active, led_shards| QuotaReply { active, led_shards, ..QuotaReply::default() };
-        coordinator.refresh(&[(NodeId(1), led_shards(30, 3)), (NodeId(2), led_shards(0, 4))], NodeId(3), now, now);
-        coordinator.record(NodeId(2), led_shards(5, 4), now);
-        assert_eq!(coordinator.refreshed_at, Some(now));
-        coordinator.record(NodeId(2), led_shards(10, 5), now);
-        assert_eq!((coordinator.refreshed_at, coordinator.total(now)), (None, 40), "some series may count twice");
-    }
-
-    #[test]
-    fn a_shard_counts_once_with_any_number_of_leaders() {
-        let node = |in_flight: u64, shards: [(bool, u64); 2]| {
-            let replicas =
-                (0..).zip(shards).map(|(group, (is_leader, series))| ReplicaSeries { group, series, is_leader });
-            let led: u64 = shards.iter().filter(|it| it.0).map(|it| it.1).sum();
-            QuotaReply { active: in_flight + led, replicas: replicas.collect(), ..QuotaReply::default() }
-        };
-        for (case, second, want) in [
-            ("one leader", Some(node(0, [(false, 400), (true, 500)])), 910),
-            ("a follower has applied what is in flight", Some(node(0, [(false, 410), (true, 500)])), 910),
-            ("no leader", Some(node(0, [(false, 400), (false, 500)])), 910),
-            ("two leaders", Some(node(0, [(true, 400), (true, 500)])), 910),
-            ("a leader of an earlier release", Some(usage(500, 0)), 910),
-            ("a silent leader", None, 900),
-            ("a sealed leader", Some(node(0, [(false, 400), (true, 0)])), 410),
-        ] {
-            let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
-            coordinator.record(NodeId(1), node(10, [(true, 400), (false, 490)]), now);
-            coordinator.refresh(second.map(|reply| (NodeId(2), reply)).as_slice(), NodeId(1), now, now);
-            assert_eq!(coordinator.total(now), want, "{case}");
-        }
-    }
-
-    #[test]
-    fn an_unconfirmed_grant_expires() {
-        let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
-        coordinator.grant(&quota_request(1, 1, 600), now, false);
-        assert_eq!([0, 1, 2].map(|s| coordinator.total(now + Duration::from_secs(s))), [600, 600, 0]);
     }
 }
