@@ -19,6 +19,8 @@ import time
 # Start with fewer shards, so that the cluster is fully replicated sooner.
 SHARDS = int(os.environ.pop("SHARDS", "1000"))
 SETTLE = float(os.environ.pop("SETTLE", "150"))
+# Each series is to wake a shard of its own.
+os.environ["METROLITH_SMALL_TENANT_SERIES"] = "0"
 
 import cluster_cost
 import peers

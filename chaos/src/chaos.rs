@@ -326,6 +326,8 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
     let dir = options.dir.canonicalize()?;
     let bucket = bucket::Bucket::start(hosts.bucket(), &dir.join("bucket"))?;
     let (shards, seed) = (options.shards.unwrap_or(options.workload.default_shards()), options.seed);
+    // The few series of these runs then outgrow their first shard, as those of a large cluster do.
+    let grows = matches!(options.workload, Workload::Samples(_));
     let setup = Setup {
         binary,
         older: None,
@@ -335,7 +337,7 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
         faketime: None,
         shards,
         config: None,
-        environment: Vec::new(),
+        environment: Vec::from_iter(grows.then(|| ("METROLITH_SMALL_TENANT_SERIES", "100".to_owned()))),
     };
     let mut shutdown_signals = shutdown_signals()?;
     let interrupted = shutdown_signals.next();

@@ -45,7 +45,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// wakes tells the gate whether the node is short of CPU time.
 pub(super) async fn monitor_heads(ingest: Arc<Ingest>) {
     loop {
-        if ingest.observe() > ingest.flusher.options.pressure_bytes {
+        if ingest.observe() > ingest.flusher.options.pressure_bytes || ingest.flusher.is_pass_due() {
             ingest.flusher.trigger.notify_one();
         }
         let (start, busy_before) = (Instant::now(), busy_time());

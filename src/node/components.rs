@@ -22,7 +22,7 @@ use super::clocks::{self, ClockSynchroniser};
 use super::failover::Failover;
 use super::identity::NodeIdentity;
 use super::prober::Prober;
-use super::quiesce::{self, Quiescer};
+use super::quiesce::Quiescer;
 use super::read_only;
 use super::reconciler::Reconciler;
 use super::replacement::ReplacementNode;
@@ -267,9 +267,10 @@ impl Components {
         let (clock, replace_after) = (Arc::clone(&self.clock), self.config.replace_after);
         let quiescer = Quiescer {
             host: host.clone(),
+            shards: shards.clone(),
             probes: meta.peers.probes(),
             clock: Arc::clone(&clock),
-            idle_timeout: self.config.raft.quiesce_after.max(quiesce::MIN_IDLE_TIME),
+            idle_timeout: self.config.raft.quiesce_after,
             metrics: self.metrics.raft.clone(),
         };
         let peers = meta.peers.clone();
@@ -345,6 +346,7 @@ impl Components {
             metrics: self.metrics.ingest.clone(),
             pass: tokio::sync::Mutex::default(),
             trigger: tokio::sync::Notify::new(),
+            config: config.clone(),
         };
         let routing = DistributorContext {
             me: self.me.node(),

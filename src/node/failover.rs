@@ -20,6 +20,7 @@ use futures::{FutureExt, StreamExt};
 use super::cooldowns::Cooldowns;
 use crate::env::Clock;
 use crate::env::clock::until_next;
+use crate::env::durations::{FAILOVER_COOLDOWN, HUNG_AFTER};
 use crate::model::NodeId;
 use crate::model::cold::CollectTree;
 use crate::peers::Peers;
@@ -33,14 +34,12 @@ const RECONNECT_DELAYS: [Duration; 3] =
 
 /// A node counts as hung while the age of its last probe response is in this range. Beyond it, normal elections have
 /// already happened.
-const HANG_RANGE: [Duration; 2] = [Duration::from_millis(550), Duration::from_secs(3)];
+const HANG_RANGE: [Duration; 2] = [HUNG_AFTER, Duration::from_secs(3)];
 /// The time to read an answer that has arrived during a short pause of this process.
 const MIN_GRACE: Duration = Duration::from_millis(50);
 const MAX_OVERSLEEP: Duration = Duration::from_millis(150);
 /// A node without replicated groups has nobody to take over from, and waking up is most of its idle cost.
 const UNREPLICATED_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two failovers from the same hung node.
-const FAILOVER_COOLDOWN: Duration = Duration::from_secs(15);
 
 /// Delay between the campaigns of successive replicas, besides the time to store and send a vote.
 const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
@@ -83,13 +82,16 @@ impl Failover {
             }
             let now = self.clock.monotonic();
             let is_hung = |node: &NodeId| {
-                probes.silence(*node, now).is_some_and(|silence| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&silence))
+                probes.follow(*node, now).is_some_and(|silence| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&silence))
             };
             // Only a leader that falls silent counts. A node that has just returned may lead before its next probe.
             let hung_nodes: Vec<NodeId> =
                 answering.iter().copied().filter(|node| is_hung(node) && cooldowns.try_acquire(*node, now)).collect();
             answering = self.leaders();
-            answering.retain(|node| probes.is_alive(*node, now, HANG_RANGE[0]));
+            answering.retain(|node| probes.follow(*node, now).is_some_and(|silence| silence < HANG_RANGE[0]));
+            // The leader of quiesced groups is watched as soon as a write or a read waits for it.
+            let awake = self.host.groups().into_iter().filter(|group| group.is_voter() && !group.is_quiesced());
+            awake.filter_map(|group| group.leader()).for_each(|(_, node)| probes.watch(node));
             if hung_nodes.into_iter().any(|node| hung.unbounded_send(node).is_err()) {
                 return;
             }
@@ -102,7 +104,7 @@ impl Failover {
         let (started_at, mut planned) = (self.clock.monotonic(), until_next(PROBE_INTERVAL, &*self.clock));
         tokio::time::sleep(planned).await;
         let (probes, now) = (self.peers.probes(), self.clock.monotonic());
-        let silence = nodes.iter().filter_map(|node| probes.silence(*node, now)).max().unwrap_or_default();
+        let silence = nodes.iter().filter_map(|node| probes.follow(*node, now)).max().unwrap_or_default();
         let remaining = HANG_RANGE[0].saturating_sub(silence).max(MIN_GRACE);
         if remaining < PROBE_INTERVAL {
             planned += remaining;

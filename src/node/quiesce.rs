@@ -13,25 +13,24 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::env::Clock;
 use crate::env::clock::until_next;
+use crate::env::durations::{MIN_IDLE_TIME, UNREACHABLE_AFTER};
+use crate::env::{Clock, LongLock};
+use crate::ingest::Shards;
 use crate::meta::META;
 use crate::model::NodeId;
 use crate::peers::PeerProbes;
 use crate::raft::{Group, GroupId, Host, Metrics, ReplicaActivity};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Minimum idle time before quiescing, long enough for a group that lost its leader to elect another.
-pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(3);
-/// A node that has not responded to probes for this long is considered unreachable.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Quiesces and wakes the groups of this node.
 pub(super) struct Quiescer {
     pub host: Host,
+    pub shards: Shards,
     pub probes: PeerProbes,
     pub clock: Arc<dyn Clock>,
-    /// Idle time after which a follower quiesces.
+    /// Idle time after which a follower quiesces, unless it is of a shard without series.
     pub idle_timeout: Duration,
     pub metrics: Metrics,
 }
@@ -84,7 +83,8 @@ impl Quiescer {
             // A single-replica group does not tick anyway.
             groups.retain(|group| group.id() != META && !group.is_sole_replica());
             let now = self.clock.monotonic();
-            let is_alive = |node: NodeId| self.probes.is_alive(node, now, LIVENESS_TIMEOUT);
+            let is_alive =
+                |node: NodeId| self.probes.follow(node, now).is_some_and(|silence| silence < UNREACHABLE_AFTER);
             groups.iter().for_each(|group| self.check_group(group, now, &is_alive, &mut seen));
             self.metrics.quiesced_groups.set(seen.values().filter(|seen| seen.is_quiesced).count() as i64);
         }
@@ -119,7 +119,9 @@ impl Quiescer {
             all_caught_up: is_leader && group.is_fully_replicated(),
             has_live_leader: group.leader().is_some_and(|(_, node)| is_alive(node)),
         };
-        let action = decide(inputs, self.idle_timeout);
+        let is_unused = || self.shards.get(group.id()).is_some_and(|it| it.state.lock_read().head.series_count() == 0);
+        let may_hurry = !inputs.is_quiesced && inputs.idle >= MIN_IDLE_TIME && is_unused();
+        let action = decide(inputs, if may_hurry { MIN_IDLE_TIME } else { self.idle_timeout.max(MIN_IDLE_TIME) });
         if action != QuiesceAction::Unchanged {
             observed.is_quiesced = action == QuiesceAction::Quiesce;
             observed.since = now;

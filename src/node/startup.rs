@@ -40,6 +40,7 @@ use crate::block::Scratch;
 use crate::config::Config;
 use crate::env::machine::{self, Machine};
 use crate::env::{Clock, Rng, SystemDisk, SystemRng};
+use crate::meta::amendment::Amendment;
 use crate::meta::capacity::with_head_bytes;
 use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
 use crate::model::NodeId;
@@ -278,7 +279,11 @@ pub(super) async fn bootstrap_cluster(
         epoch: restored.epoch.max(first_epoch),
         tables: restored.tables,
     };
-    let applied = meta.propose(Command::Init(init).encode()).await.context("create the cluster")?;
+    let entry = match config.small_tenant_series {
+        0 => Command::Init(init).encode(),
+        _ => Amendment::InitAtHome(Box::new(init)).encode(),
+    };
+    let applied = meta.propose(entry).await.context("create the cluster")?;
     match MetaReply::decode(&applied.reply)? {
         MetaReply::Refused(refusal) => Err(anyhow!("create the cluster: {refusal}")),
         _ => {

@@ -71,6 +71,8 @@ impl Successor<'_> {
             bucket: self.identity.bucket.clone(),
             replication: self.former.replication,
             shards: sizes[0],
+            // The shards that have samples to send may hold any tenant.
+            small_tenant_series: 0,
             ..Config::default()
         };
         let (meta, views) = startup::start_meta(host, None).await?;

@@ -20,8 +20,12 @@ async fn wait_for(node: &TestNode, counter: &str, least: f64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flushed_window_is_merged_and_its_first_query_needs_no_bucket() {
     let (dir, start) = (tempfile::tempdir().unwrap(), now_ms() / WINDOW * WINDOW - 3 * WINDOW);
-    let settings =
-        [("store.cache_disk_bytes", "64MiB"), ("flush.check_interval", "1h"), ("compaction.check_interval", "1d")];
+    let settings = [
+        ("shards", "3"),
+        ("store.cache_disk_bytes", "64MiB"),
+        ("flush.check_interval", "1h"),
+        ("compaction.check_interval", "1d"),
+    ];
     let first_query = async |node: &TestNode| {
         let time = seconds(start + WINDOW);
         let parameters = [("query", "sum(sum_over_time(load[2h]))"), ("time", &time), ("stats", "storage")];

@@ -125,7 +125,7 @@ async fn without_a_window_recent_samples_are_rejected_only_if_out_of_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unavailable_bucket_blocks_history_but_not_live_samples() {
+async fn an_unavailable_bucket_blocks_much_history_but_not_little_or_live_samples() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;
     let now = recent();
@@ -134,14 +134,16 @@ async fn an_unavailable_bucket_blocks_history_but_not_live_samples() {
     let moved_bucket = dir.path().join("away");
     std::fs::rename(&bucket, &moved_bucket).unwrap();
     std::fs::write(&bucket, "not a directory").unwrap();
-    let reply = node.write_as("new", daily("years", now, 300..400)).await;
+    let reply = node.write_as("new", daily("years", now, 300..500)).await;
     assert_eq!(reply.status, 503, "{}", reply.body);
     assert!(reply.body.contains("upload history to the bucket"), "{}", reply.body);
+    assert_eq!(node.write_as("little", daily("years", now, 300..400)).await.status, STORED);
+    assert_eq!(count(&node, "little", "count_over_time(years[10y])").await, "100");
     assert_eq!(node.write_as("t", vec![metric("up", &[(now + 1000, 1.0)])]).await.status, STORED);
     std::fs::remove_file(&bucket).unwrap();
     std::fs::rename(&moved_bucket, &bucket).unwrap();
-    assert_eq!(node.write_as("new", daily("years", now, 300..400)).await.status, STORED);
-    assert_eq!(count(&node, "new", "count_over_time(years[10y])").await, "100");
+    assert_eq!(node.write_as("new", daily("years", now, 300..500)).await.status, STORED);
+    assert_eq!(count(&node, "new", "count_over_time(years[10y])").await, "200");
     node.stop().await;
 }
 
@@ -152,7 +154,7 @@ async fn a_failed_request_counts_the_samples_that_it_stored() {
     let bucket = dir.path().join("data/bucket");
     std::fs::rename(&bucket, dir.path().join("away")).unwrap();
     std::fs::write(&bucket, "not a directory").unwrap();
-    let reply = node.write(vec![metric("m", &[(now - 9 * DAY, 1.0), (now - 1, 1.0), (now, 1.0)])]).await;
+    let reply = node.write([daily("m", now, 9..200), vec![metric("m", &[(now - 1, 1.0), (now, 1.0)])]].concat()).await;
     assert_eq!(reply.written(), (503, ["2", "0", "0"]), "{}", reply.body);
     std::fs::remove_file(&bucket).unwrap();
     std::fs::rename(dir.path().join("away"), &bucket).unwrap();

@@ -31,6 +31,7 @@ mod label_access;
 mod large_heads;
 mod lateness;
 mod limits;
+mod logged_history;
 mod operating;
 mod origins;
 mod precedence;
@@ -108,7 +109,9 @@ impl TestNode {
         let fixed =
             [("data_dir", data.as_str()), ("http", any_port), ("grpc", any_port), ("self_monitoring.enabled", "false")];
         let small = [("shards", "3"), ("store.cache_disk_bytes", "0"), ("enable_admin_api", "true")];
-        fixed.iter().chain(&small).chain(settings).map(|(k, v)| (k.to_string(), v.to_string())).collect()
+        // A test that names a number of shards wants its few series in all of them.
+        let spread = settings.iter().any(|(name, _)| *name == "shards").then_some(&("small_tenant_series", "0"));
+        fixed.iter().chain(&small).chain(spread).chain(settings).map(|(k, v)| (k.to_string(), v.to_string())).collect()
     }
 
     async fn start_from(config: Config) -> anyhow::Result<Self> {

@@ -99,6 +99,7 @@ async fn rollups_of_many_series_reach_four_weeks_and_answer_look_ups() {
     };
     for day in 0..28 {
         assert_eq!(node.write(of_day(day).collect()).await.status, 204);
+        node.flush().await;
     }
     let look_up = async |first_day: i64, last_day: i64| {
         let (start, end) = (seconds(origin + first_day * DAY), seconds(origin + (last_day + 1) * DAY - 1));

@@ -336,6 +336,7 @@ async fn a_range_whose_blocks_exceed_the_memory_budget_is_read_in_slices() {
         };
         let noise = (0..8).map(|n| series(&[("__name__", "x"), ("n", &n.to_string())], &samples())).collect();
         assert_eq!(node.write_as("anonymous", noise).await.status, 204);
+        node.flush().await;
     }
     let query = |text: &str| (text.to_owned(), [origin + 1000, origin + DAYS * DAY, 5 * HOUR]);
     let (independent, dependent) = (query("sum(max_over_time(x[7h]))"), query("max_over_time(x[7h]) * x @ end()"));

@@ -298,6 +298,7 @@ async fn importing_what_a_tenant_has_adds_nothing_to_its_retention_size() {
     let start = (now_ms() / DAY - 10) * DAY;
     let samples = Vec::from_iter((0..100).map(|n| (start + n * HOUR, 1.0)));
     write(&node, "price", &samples[..90]).await;
+    node.flush().await;
     let lines = String::from_iter(samples.iter().map(|(t, v)| format!("price {v} {}\n", t / 1000)));
     std::fs::write(dir.path().join("export.om"), lines + "# EOF\n").unwrap();
     run(&node, &format!("import --allow-overlap {}/export.om", dir.path().display())).await;

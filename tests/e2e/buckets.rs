@@ -23,6 +23,7 @@ async fn write_day(api: &Api, days_ago: i64) {
         let t = (now_ms() / DAY_MS - days_ago) * DAY_MS + hour * 3_600_000 + 7000;
         let reply = send(api, encode(&[(vec![("__name__", "level".into())], vec![(t, 1.0)])])).await.unwrap();
         assert_eq!(reply.0, 204, "{reply:?}");
+        api.flush().await;
     }
 }
 

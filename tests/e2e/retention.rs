@@ -67,7 +67,9 @@ async fn samples_expire_once_a_retention_is_set_and_reloaded() {
 
     // With a 30-day retention, history is written as one block per day, so that each day can expire separately.
     assert_eq!(write(api, "new", &days[days.len() - 29..]).await.0, 204);
-    assert!(node.program.log().contains("tenant=new samples=27 blocks=27"), "{}", node.program.log());
+    api.flush().await;
+    let days = glob::glob(&format!("{}/data/bucket/tables/new/resolution=raw/kind=samples/*/*", dir.path().display()));
+    assert_eq!(days.unwrap().count(), 29);
 
     let (status, message) = reload(api, &file, "limits:\n  retention: 5m\n").await;
     assert!(status == 500 && message.contains("line 2: limits.retention: must be 0s"), "{status} {message}");
@@ -98,6 +100,7 @@ async fn a_crash_at_any_commit_of_a_retention_pass_removes_only_expired_samples(
     let node = setup.start().await;
     node.api.compact().await;
     write_days(&node.api, &["dev", "prod"], &[200, 60, 3]).await;
+    node.api.flush().await;
     node.stop().await;
     let setup =
         setup.flag("limits-retention", "100d").flag("limits-retention-rules", "[{match: '{env=\"dev\"}', keep: 20d}]");

@@ -47,6 +47,10 @@ impl Setup {
     /// Sets a flag, replacing any earlier value.
     pub(crate) fn flag(self, name: &str, value: &str) -> Self {
         let mut this = self.without_flag(name);
+        // A test that names a number of shards wants its few series in all of them.
+        if name == "shards" && !this.flags.iter().any(|flag| flag == "--small-tenant-series") {
+            this = this.flag("small-tenant-series", "0");
+        }
         this.flags.extend([format!("--{name}"), value.to_owned()]);
         this
     }

@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::amendment::Amendment;
+use super::amendment::{Amendment, epoch_entry};
 use super::client::Client;
 use super::cluster::{Node, NodeStatus, Placement, shard_of_group};
 use super::command::Command;
 use super::placement::{self, copies};
 use super::protocol;
 use super::reply::{MetaReply, Refusal};
+use super::shard_map::Widths;
 use super::state::State;
 use crate::env::Rng;
 use crate::error::{Error, HasKind, Kind};
@@ -120,15 +121,29 @@ impl ClusterAdmin<'_> {
         self.sync_meta().await?;
         self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
         let state = self.meta.views.current();
-        self.begin_epoch(&state, (shards, spread_of(&state)), &|_| true).await
+        self.begin_epoch(&state, (shards, state.newest_widths()), &|_| true).await
     }
 
     /// Starts an epoch with a new list of spread tenants; `None` spreads all tenants. Fails if another epoch has
     /// started since `state`.
     #[metrolith_macros::boxed]
     pub async fn set_spread(&self, state: &State, spread: Option<BTreeSet<TenantId>>) -> Result<(), Error> {
-        self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
-        self.begin_epoch(state, (state.shard_map.shards, spread), &|_| true).await
+        let widths = spread.map(|tenants| tenants.into_iter().map(|tenant| (tenant, u32::MAX)).collect_tree());
+        self.set_widths(state, widths, false).await
+    }
+
+    /// Like [`Self::set_spread`], with widths. An urgent epoch begins while nodes are away, with all its replicas.
+    #[metrolith_macros::boxed]
+    #[doc(hidden)]
+    pub async fn set_widths(&self, state: &State, widths: Widths, is_urgent: bool) -> Result<(), Error> {
+        let mut reachable = self.meta.reachable_nodes().await;
+        reachable.retain(|id| state.stateful_nodes().any(|node| node.id == *id && node.status == NodeStatus::Active));
+        let replicas = copies::desired(state.replication);
+        if !(is_urgent && 2 * reachable.len() > replicas) {
+            self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
+        }
+        let is_available = |node| !is_urgent || reachable.len() < replicas || reachable.contains(&node);
+        self.begin_epoch(state, (state.shard_map.shards, widths), &is_available).await
     }
 
     /// Fails if groups depend on the nodes. Retries while groups that lost their leader elect another, as they also do
@@ -212,7 +227,7 @@ impl ClusterAdmin<'_> {
         if state.groups.iter().filter(|(group, _)| is_in_newest_epoch(group)).any(is_lost_shard) {
             let available = self.meta.reachable_nodes().await;
             let state = self.meta.views.current();
-            self.begin_epoch(&state, (newest.shards, spread_of(&state)), &|node| {
+            self.begin_epoch(&state, (newest.shards, state.newest_widths()), &|node| {
                 available.contains(&node) && !removed_nodes.contains(&node)
             })
             .await?;
@@ -263,7 +278,7 @@ impl ClusterAdmin<'_> {
     async fn begin_epoch(
         &self,
         state: &State,
-        (shards, spread): (u32, Option<BTreeSet<TenantId>>),
+        (shards, widths): (u32, Widths),
         available: &(dyn Fn(NodeId) -> bool + Sync),
     ) -> Result<(), Error> {
         let epoch = Epoch(state.shard_map.epoch.0 + 1);
@@ -275,7 +290,7 @@ impl ClusterAdmin<'_> {
         }
         let replicas: BTreeSet<ReplicaId> =
             shards.iter().flat_map(|shard| shard.replicas.keys().copied()).collect_tree();
-        let outcome = self.propose(Command::Reshard { epoch, shards, spread }).await;
+        let outcome = self.propose_encoded(epoch_entry(epoch, shards, widths)).await;
         if outcome.is_ok() {
             return outcome;
         }
@@ -313,7 +328,11 @@ impl ClusterAdmin<'_> {
     }
 
     async fn propose(&self, command: Command) -> Result<(), Error> {
-        match self.meta.propose(command).await? {
+        self.propose_encoded(command.encode()).await
+    }
+
+    async fn propose_encoded(&self, entry: bytes::Bytes) -> Result<(), Error> {
+        match self.meta.propose_encoded(entry).await? {
             MetaReply::Done => Ok(()),
             MetaReply::Refused(refusal) => Err(refusal_error(&refusal)),
             MetaReply::Committed(_) | MetaReply::Joined { .. } | MetaReply::Leased(_) => {
@@ -388,10 +407,6 @@ impl NodeDependence {
 fn format_nodes(nodes: &BTreeSet<NodeId>) -> String {
     let ids: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
     ids.join(" and ")
-}
-
-fn spread_of(state: &State) -> Option<BTreeSet<TenantId>> {
-    state.spread.get(&state.shard_map.epoch).map(|tenants| BTreeSet::clone(tenants))
 }
 
 fn conflict(text: String) -> Error {

@@ -1,21 +1,25 @@
 //! The commands from protocol level 12. They stand apart as [`Command`](super::Command) is public and exhaustive.
 //!
 //! ```text
-//! kinds    25 set replication, 26 follow a table, 27 set the end of a drill, 28 forget a table
+//! kinds    25 set replication, 26 follow a table, 27 set the end of a drill, 28 forget a table,
+//!          29 init with all tenants at home (level 14), 30 reshard with widths (level 14)
 //! ```
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::codec::{FieldWriter, MetaDecodeError};
-use super::command::{VERSION, open};
+use super::command::{VERSION, decode_epoch, decode_init, encode_epoch, encode_init, open};
 use super::editor::to_error;
-use super::{Client, MetaReply, State, Table, protocol};
+use super::shard_map::Widths;
+use super::{Client, Command, Init, MetaReply, Placement, State, Table, protocol};
 use crate::error::Error;
-use crate::model::TenantId;
+use crate::model::cold::CollectTree;
+use crate::model::{Epoch, TenantId};
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum Amendment {
     SetReplication(u32),
     /// On a read-only node, records a version that the bucket's owner has written.
@@ -28,10 +32,28 @@ pub enum Amendment {
     SetDrillEnd(i64),
     /// On a read-only node, drops a table that the restored bucket lacks.
     ForgetTable(TenantId),
+    /// Like [`Command::Init`], but no tenant is spread.
+    InitAtHome(Box<Init>),
+    /// Like [`Command::Reshard`], with the width of each tenant that has more than one shard.
+    Reshard {
+        epoch: Epoch,
+        shards: Vec<Placement>,
+        widths: BTreeMap<TenantId, u32>,
+    },
+}
+
+/// The entry that starts an epoch, in the oldest format that can hold its widths.
+pub fn epoch_entry(epoch: Epoch, shards: Vec<Placement>, widths: Widths) -> Bytes {
+    match widths {
+        Some(widths) if widths.values().any(|width| (*width as usize) < shards.len()) => {
+            Amendment::Reshard { epoch, shards, widths }.encode()
+        }
+        _ => Command::Reshard { epoch, shards, spread: widths.map(|it| it.into_keys().collect_tree()) }.encode(),
+    }
 }
 
 impl Amendment {
-    pub(super) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let mut w = FieldWriter::default();
         match self {
             Self::SetDrillEnd(end_ms) => w.number(VERSION).number(27).signed(*end_ms),
@@ -39,6 +61,13 @@ impl Amendment {
             Self::SetReplication(copies) => w.number(VERSION).number(25).number(u64::from(*copies)),
             Self::FollowTable { tenant, id, version } => {
                 w.number(VERSION).number(26).text(tenant.as_str()).text(id).number(*version)
+            }
+            Self::InitAtHome(init) => {
+                encode_init(w.number(VERSION).number(29), init);
+                &mut w
+            }
+            Self::Reshard { epoch, shards, widths } => {
+                encode_epoch(w.number(VERSION).number(30), *epoch, shards).widths(widths)
             }
         };
         w.0.into()
@@ -51,6 +80,11 @@ impl Amendment {
             26 => Self::FollowTable { tenant: r.tenant()?, id: r.text()?, version: r.number()? },
             27 => Self::SetDrillEnd(r.signed()?),
             28 => Self::ForgetTable(r.tenant()?),
+            29 => Self::InitAtHome(Box::new(decode_init(&mut r, false)?)),
+            30 => {
+                let (epoch, shards) = decode_epoch(&mut r)?;
+                Self::Reshard { epoch, shards, widths: r.widths()? }
+            }
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end().map(|()| amendment)
@@ -58,6 +92,10 @@ impl Amendment {
 
     pub(super) fn apply(self, state: &mut State) -> MetaReply {
         match self {
+            Self::InitAtHome(init) => return state.init_at_home(*init).unwrap_or_else(MetaReply::Refused),
+            Self::Reshard { epoch, shards, widths } => {
+                return state.reshard_with_widths(epoch, shards, widths).unwrap_or_else(MetaReply::Refused);
+            }
             Self::SetDrillEnd(end_ms) => state.set_drill_end(end_ms),
             Self::ForgetTable(tenant) => drop(state.tables.remove(&tenant)),
             Self::SetReplication(copies) => state.replication = copies.max(1),

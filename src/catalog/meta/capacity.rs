@@ -19,14 +19,23 @@ pub fn with_head_bytes(version: String, bytes: u64) -> String {
 }
 
 impl State {
-    pub(super) fn series_capacity(&self) -> u64 {
+    fn nodes_with_heads(&self) -> impl Iterator<Item = &Node> {
+        self.stateful_nodes().filter(|node| node.status == NodeStatus::Active)
+    }
+
+    /// The `head.max_memory_bytes` of the smallest node; 0 if that is not known.
+    #[doc(hidden)]
+    pub fn smallest_head_bytes(&self) -> u64 {
         let head_bytes = |node: &Node| u64::from(protocol::number_after(IDENTIFIER, &node.version)) << 20;
-        let nodes = || self.stateful_nodes().filter(|node| node.status == NodeStatus::Active);
+        self.nodes_with_heads().map(head_bytes).min().unwrap_or(0)
+    }
+
+    pub(super) fn series_capacity(&self) -> u64 {
         // Replicas are spread evenly, so the smallest node decides.
-        let per_node = nodes().map(head_bytes).min().unwrap_or(0) / BYTES_PER_SERIES;
+        let per_node = self.smallest_head_bytes() / BYTES_PER_SERIES;
         let shards = u64::from(self.shard_map.shards);
         let shards_per_node =
-            (shards * u64::from(self.replication)).div_ceil(nodes().count().max(1) as u64).min(shards);
+            (shards * u64::from(self.replication)).div_ceil(self.nodes_with_heads().count().max(1) as u64).min(shards);
         per_node * shards / shards_per_node.max(1) / ROUNDING * ROUNDING
     }
 }

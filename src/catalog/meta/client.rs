@@ -59,7 +59,11 @@ impl Client {
     /// Proposes a command and returns meta's reply.
     #[metrolith_macros::boxed]
     pub async fn propose(&self, command: Command) -> Result<MetaReply, Error> {
-        let entry = command.encode();
+        self.propose_encoded(command.encode()).await
+    }
+
+    #[doc(hidden)]
+    pub async fn propose_encoded(&self, entry: Bytes) -> Result<MetaReply, Error> {
         tracing::debug!(bytes = entry.len(), "proposing a command to meta");
         let reply = self.propose_entry(entry).await.map_err(|e| Error::new(e.kind(), e.to_string()))?;
         MetaReply::decode(&reply).map_err(|e| Error::new(Kind::Internal, format!("decode meta's reply: {e}")))

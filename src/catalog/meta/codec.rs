@@ -4,7 +4,7 @@
 //!
 //! *Not here:* the meaning of the fields (`command`, `state`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, Bytes};
 
@@ -42,6 +42,11 @@ impl FieldWriter {
     pub(super) fn tenants(&mut self, tenants: &BTreeSet<TenantId>) -> &mut Self {
         self.number(tenants.len() as u64);
         tenants.iter().fold(self, |w, tenant| w.text(tenant.as_str()))
+    }
+
+    pub(super) fn widths(&mut self, widths: &BTreeMap<TenantId, u32>) -> &mut Self {
+        self.number(widths.len() as u64);
+        widths.iter().fold(self, |w, (tenant, width)| w.text(tenant.as_str()).number(u64::from(*width)))
     }
 
     pub(super) fn limits(&mut self, values: &LimitValues) -> &mut Self {
@@ -85,6 +90,10 @@ pub struct FieldReader(pub Bytes);
 impl FieldReader {
     pub(super) fn tenants(&mut self) -> Result<BTreeSet<TenantId>, MetaDecodeError> {
         (0..self.count()?).map(|_| self.tenant()).collect_tree()
+    }
+
+    pub(super) fn widths(&mut self) -> Result<BTreeMap<TenantId, u32>, MetaDecodeError> {
+        (0..self.count()?).map(|_| Ok((self.tenant()?, self.number32()?))).collect_tree()
     }
 
     pub(super) fn limits(&mut self) -> Result<LimitValues, MetaDecodeError> {

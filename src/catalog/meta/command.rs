@@ -7,7 +7,8 @@
 //!          15 bootstrapped, 16 commit with rules for other Delta tools (level 1), 17 create alerting group (level 3),
 //!          18 record time (level 6), 19 move bucket (level 6), 20 conditional commit (level 7),
 //!          21 reshard with spread tenants (level 7), 22 piece of a commit (level 7),
-//!          23 forget retired flushes (level 8), 24 set limits (level 9)
+//!          23 forget retired flushes (level 8), 24 set limits (level 9);
+//!          those from 25 on are in `amendment`
 //! ```
 //!
 //! A new kind needs a [protocol level](super::protocol) and may be proposed only once all nodes have that level,
@@ -241,7 +242,7 @@ impl Command {
         let mut w = FieldWriter::default();
         w.number(VERSION);
         match self {
-            Self::Init(init) => encode_init(&mut w, init),
+            Self::Init(init) => encode_init(w.number(5), init),
             Self::RegisterTenant(tenant) => {
                 w.number(2).text(tenant.as_str());
             }
@@ -330,8 +331,7 @@ impl Command {
                 Self::Place { changes: (0..r.count()?).map(|_| change(&mut r)).collect::<Result<_, _>>()?, based_on }
             }
             kind @ (10 | 21) => {
-                let (epoch, shards) =
-                    (Epoch(r.number()?), (0..r.count()?).map(|_| r.placement()).collect::<Result<_, _>>()?);
+                let (epoch, shards) = decode_epoch(&mut r)?;
                 Self::Reshard { epoch, shards, spread: (kind == 21).then(|| r.tenants()).transpose()? }
             }
             11 => Self::Emptied(GroupId(r.number()?)),
@@ -366,8 +366,8 @@ pub(super) fn open(bytes: &Bytes) -> Result<FieldReader, MetaDecodeError> {
     }
 }
 
-fn encode_init(w: &mut FieldWriter, init: &Init) {
-    w.number(5).bytes(init.cluster.0.as_bytes()).node(&init.node).text(&init.bucket);
+pub(super) fn encode_init(w: &mut FieldWriter, init: &Init) {
+    w.bytes(init.cluster.0.as_bytes()).node(&init.node).text(&init.bucket);
     w.number(u64::from(init.replication)).number(init.shard_replicas.len() as u64);
     for replica in &init.shard_replicas {
         w.replica(Some(*replica));
@@ -382,7 +382,7 @@ fn encode_init(w: &mut FieldWriter, init: &Init) {
     }
 }
 
-fn decode_init(r: &mut FieldReader, first_release: bool) -> Result<Init, MetaDecodeError> {
+pub(super) fn decode_init(r: &mut FieldReader, first_release: bool) -> Result<Init, MetaDecodeError> {
     let cluster = ClusterId(r.uuid()?);
     let node = if first_release { r.node_v1()? } else { r.node()? };
     let (bucket, replication, shard_replicas) = if first_release {
@@ -404,13 +404,18 @@ fn decode_init(r: &mut FieldReader, first_release: bool) -> Result<Init, MetaDec
 }
 
 fn encode_reshard(w: &mut FieldWriter, epoch: Epoch, shards: &[Placement], spread: Option<&BTreeSet<TenantId>>) {
-    w.number(if spread.is_some() { 21 } else { 10 }).number(epoch.0).number(shards.len() as u64);
-    for placement in shards {
-        w.placement(placement);
-    }
+    encode_epoch(w.number(if spread.is_some() { 21 } else { 10 }), epoch, shards);
     if let Some(spread) = spread {
         w.tenants(spread);
     }
+}
+
+pub(super) fn encode_epoch<'w>(w: &'w mut FieldWriter, epoch: Epoch, shards: &[Placement]) -> &'w mut FieldWriter {
+    shards.iter().fold(w.number(epoch.0).number(shards.len() as u64), FieldWriter::placement)
+}
+
+pub(super) fn decode_epoch(r: &mut FieldReader) -> Result<(Epoch, Vec<Placement>), MetaDecodeError> {
+    Ok((Epoch(r.number()?), (0..r.count()?).map(|_| r.placement()).collect::<Result<_, _>>()?))
 }
 
 fn encode_join(w: &mut FieldWriter, join: &JoinDetails) {

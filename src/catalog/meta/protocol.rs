@@ -185,6 +185,12 @@ pub const DISK_QUEUE: u32 = 14;
 /// From this level, `or`, `fill` and `histogram_quantile` of a large query are evaluated in parts.
 #[doc(hidden)]
 pub const CUT_OPERATORS: u32 = 14;
+/// A tenant may use some of the shards.
+#[doc(hidden)]
+pub const WIDTHS: u32 = 14;
+/// History may go through the shards' logs, and one flush may hold many windows.
+#[doc(hidden)]
+pub const LOGGED_HISTORY: u32 = 14;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

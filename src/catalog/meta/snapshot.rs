@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! snapshot      "MTLM" | version | applied | cluster? | topology | applications | tables | crc32 (4, LE)
+//! v7 topology   as v6 | widths by epoch
 //! v6 topology   as v5 | limits by tenant
 //! v5 topology   as v3 | recorded time as in v4? | spread tenants by epoch
 //! v4 topology   as v3 | last recorded time | time after the last clock jump?
@@ -17,8 +18,8 @@
 //! - `?` marks an optional field.
 //!
 //! *Invariants:* every version stays readable. The encoder writes the lowest version from 3 upwards that can hold the
-//! state. The state gets a recorded time (v4), spread tenants (v5) or limits (v6) only once every node supports them,
-//! so every node can read the snapshot. A corrupt snapshot is rejected entirely.
+//! state. The state gets a recorded time (v4), spread tenants (v5), limits (v6) or widths (v7) only once every node
+//! supports them, so every node can read the snapshot. A corrupt snapshot is rejected entirely.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
 
@@ -42,10 +43,12 @@ const VERSION_WITHOUT_TIME: u64 = 3;
 const VERSION_WITH_TIME: u64 = 4;
 const VERSION_WITH_SPREAD: u64 = 5;
 const VERSION_WITH_LIMITS: u64 = 6;
+const VERSION_WITH_WIDTHS: u64 = 7;
 
 pub(super) fn encode(state: &State) -> Vec<u8> {
     let mut w = FieldWriter(MAGIC.to_vec());
     let version = match (state.spread.is_empty(), state.time) {
+        _ if !state.widths.is_empty() => VERSION_WITH_WIDTHS,
         _ if !state.limits.is_empty() => VERSION_WITH_LIMITS,
         (false, _) => VERSION_WITH_SPREAD,
         (true, Some(_)) => VERSION_WITH_TIME,
@@ -80,12 +83,7 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
         w.number(node.0).number(*renewal);
     }
     encode_time_and_spread(&mut w, state, version);
-    if version >= VERSION_WITH_LIMITS {
-        w.number(state.limits.len() as u64);
-        for (tenant, values) in state.limits.iter() {
-            w.text(tenant.as_str()).limits(values);
-        }
-    }
+    encode_limits_and_widths(&mut w, state, version);
     w.number(state.applications.len() as u64);
     for (app, sequence) in &state.applications {
         w.text(app).number(*sequence);
@@ -122,6 +120,21 @@ fn encode_time_and_spread(w: &mut FieldWriter, state: &State, version: u64) {
     }
 }
 
+fn encode_limits_and_widths(w: &mut FieldWriter, state: &State, version: u64) {
+    if version >= VERSION_WITH_LIMITS {
+        w.number(state.limits.len() as u64);
+        for (tenant, values) in state.limits.iter() {
+            w.text(tenant.as_str()).limits(values);
+        }
+    }
+    if version >= VERSION_WITH_WIDTHS {
+        w.number(state.widths.len() as u64);
+        for (epoch, widths) in &state.widths {
+            w.number(epoch.0).widths(widths);
+        }
+    }
+}
+
 pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     let body_len = bytes.len().checked_sub(4).ok_or(MetaDecodeError::Truncated)?;
     let crc = bytes.split_off(body_len);
@@ -137,7 +150,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     match version {
         1 => decode_topology_v1(&mut r, &mut state)?,
         2 => decode_topology(&mut r, &mut state)?,
-        VERSION_WITHOUT_TIME..=VERSION_WITH_LIMITS => {
+        VERSION_WITHOUT_TIME..=VERSION_WITH_WIDTHS => {
             decode_topology(&mut r, &mut state)?;
             decode_leases(&mut r, &mut state)?;
             decode_time_and_spread(&mut r, &mut state, version)?;
@@ -147,6 +160,11 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     if version >= VERSION_WITH_LIMITS {
         let limits = (0..r.count()?).map(|_| Ok((r.tenant()?, Arc::new(r.limits()?))));
         state.limits = Arc::new(limits.collect_tree::<Result<_, MetaDecodeError>>()?);
+    }
+    if version >= VERSION_WITH_WIDTHS {
+        for _ in 0..r.count()? {
+            state.widths.insert(Epoch(r.number()?), Arc::new(r.widths()?));
+        }
     }
     for _ in 0..r.count()? {
         state.applications.insert(r.text()?, r.number()?);

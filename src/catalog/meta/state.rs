@@ -19,6 +19,7 @@
 
 mod leases;
 mod nodes;
+mod widths;
 
 pub use leases::Lease;
 pub use nodes::SHARDS_MAX;
@@ -34,12 +35,11 @@ use super::cluster::{Node, Placement};
 use super::command::{Command, Commit, Init, TableCommit};
 use super::recorded_time::RecordedTime;
 use super::reply::{Committed, MetaReply, Refusal};
-use super::shard_map::{ShardMap, TenantMap};
+use super::shard_map::ShardMap;
 use crate::config::{ApiLimits, LimitValues};
 use crate::model::cold::CollectTree;
 use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
-use crate::store::Tables;
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir, parse_flush_app_id};
 
@@ -85,6 +85,9 @@ pub struct State {
     pub epochs: Vec<ShardMap>,
     /// The spread tenants of each live epoch. In an epoch without an entry, all tenants are spread.
     pub spread: BTreeMap<Epoch, Arc<BTreeSet<TenantId>>>,
+    /// Of each live epoch that has any, the tenants that use several shards, but not all.
+    #[doc(hidden)]
+    pub widths: BTreeMap<Epoch, Arc<BTreeMap<TenantId, u32>>>,
     /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster that was created before
     /// placements existed, until its node registers its replicas.
     pub groups: BTreeMap<GroupId, Placement>,
@@ -161,28 +164,6 @@ impl State {
     pub fn backlog(&self) -> (u64, u64) {
         let contents = self.tables.values().flat_map(|table| &table.pending);
         contents.fold((0, 0), |(n, bytes), content| (n + 1, bytes + content.len() as u64))
-    }
-
-    /// Returns how a tenant's series are assigned to the shards of `map`, which must belong to a live epoch.
-    pub fn tenant_map(&self, map: ShardMap, tenant: &TenantId) -> TenantMap {
-        map.for_tenant(tenant, self.spread.get(&map.epoch).map(|spread| &**spread))
-    }
-
-    #[doc(hidden)]
-    pub fn is_in_all_shards(&self, tenant: &TenantId) -> bool {
-        self.tenant_map(self.shard_map, tenant).home.is_none()
-    }
-
-    /// The tables that are worth reading after each commit, with their versions: those of the tenants that are in all
-    /// shards. If these are too many to keep in memory, only the `loaded` ones.
-    #[doc(hidden)]
-    pub fn followed_tables(&self, loaded: &Tables) -> Vec<(&TenantId, u64)> {
-        const FEW_TABLES: usize = 100;
-        let mut spread = Vec::from_iter(self.tables.iter().filter(|(tenant, _)| self.is_in_all_shards(tenant)));
-        if spread.len() > FEW_TABLES {
-            spread.retain(|(tenant, table)| loaded.is_cached(&table.dir(tenant)));
-        }
-        spread.into_iter().filter_map(|(tenant, table)| Some((tenant, table.version?))).collect()
     }
 
     /// Whether this cluster derives this Delta id for the tenant's table.

@@ -91,8 +91,8 @@ section! {
         memory_limit_bytes: ByteSize = ByteSize(0);
         /// Number of shards, each its own Raft group. Only read when a cluster is bootstrapped.
         shards: u32 = 12, within 1, 4096;
-        /// In a cluster with dozens of tenants, each tenant with fewer series than this is kept in one shard, which
-        /// saves files. It is spread over all shards again at five times this size. 0 spreads all tenants.
+        /// A tenant begins in one shard, which saves CPU time and files. It gains shards once it has five times so many
+        /// series in each. 0 spreads all tenants over all shards.
         small_tenant_series: u64 = 10_000;
         /// The work that this node does for the cluster: `all`, or any of `ingest`, `query`, `compact` and `rule`. A
         /// node that joins without `ingest` holds no replica and no vote, so it can be added and stopped at any time.
@@ -246,7 +246,7 @@ section! {
         /// Maximum total rate at which this node sends snapshots, so that moving replicas does not slow down writes.
         snapshot_send_bytes_per_second: ByteSize = ByteSize::mib(64), within ByteSize::mib(1), ByteSize::gib(64);
         /// Idle time after which a group quiesces and stops heartbeats until it is used again. 0s disables this;
-        /// otherwise the minimum is 3s.
+        /// otherwise the minimum is 3s, which always applies to a shard without series.
         quiesce_after: Duration = secs(30), within Duration::ZERO, hours(1);
     }
 }

@@ -17,10 +17,10 @@ use super::job::Stage;
 use super::parts::{Division, Part};
 use super::plan::{CompactionJob, PartJob, limit_inputs, period_length};
 use super::{CompactError, Compactor};
-use crate::meta::ShardMap;
-use crate::model::TenantId;
+use crate::meta::TenantMap;
 use crate::model::cold::CollectTree;
 use crate::model::time::WINDOW_MS;
+use crate::model::{ShardId, TenantId};
 use crate::store::catalog::Block;
 
 /// The shards of a node commit their flushes one after another.
@@ -33,7 +33,7 @@ const MIN_AGE_MS: i64 = 5 * 60_000;
 /// The jobs among raw `blocks`: one for each part of a window that has a flush of each of its shards. Newest first.
 pub(super) fn flush_jobs<'a>(
     blocks: impl Iterator<Item = &'a Arc<Block>>,
-    map: ShardMap,
+    map: TenantMap,
     division: Division,
     ended_by_ms: i64,
 ) -> Vec<PartJob> {
@@ -45,9 +45,10 @@ pub(super) fn flush_jobs<'a>(
     for (start, blocks) in windows.into_iter().rev().filter(|(start, _)| start.saturating_add(WINDOW_MS) <= ended_by_ms)
     {
         for Part { hashes, mut blocks, wanted_cut } in division.divide(blocks) {
-            blocks.retain(|block| block.tags.epoch == Some(map.epoch));
+            blocks.retain(|block| block.tags.epoch == Some(map.map.epoch));
             let flushed: BTreeSet<u32> = blocks.iter().filter_map(|block| Some(block.tags.shard?.0)).collect_tree();
-            let mut shards = map.shard_of(*hashes.start()).0..=map.shard_of(*hashes.end()).0;
+            let shards = map.shard_of(*hashes.start()).0..=map.shard_of(*hashes.end()).0;
+            let mut shards = shards.filter(|shard| map.uses(ShardId(*shard)));
             let is_large = blocks.iter().map(|block| block.tags.samples).sum::<u64>() >= Block::MIN_EAGER_SAMPLES;
             if wanted_cut.is_none() && flushed.len() > 1 && is_large && shards.all(|shard| flushed.contains(&shard)) {
                 let job = CompactionJob { start, length: WINDOW_MS, blocks: limit_inputs(blocks, division) };

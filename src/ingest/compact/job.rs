@@ -90,7 +90,13 @@ impl Compactor {
             Stage::Expire(retention) => Expiry::plan(table, retention).filter(|job| accepts(&job.scope)),
             Stage::MergeFlushes { ended_by_ms } => {
                 let blocks = table.blocks_in(RAW, TimeRange::all()).filter(|block| !self.is_quarantined(block));
-                let jobs = flush_jobs(blocks, self.views.current().shard_map, self.division(), *ended_by_ms);
+                let state = self.views.current();
+                let jobs = flush_jobs(
+                    blocks,
+                    state.tenant_map(state.shard_map, table.tenant()),
+                    self.division(),
+                    *ended_by_ms,
+                );
                 jobs.into_iter().map(Job::of_part).find(|job| accepts(&job.scope))
             }
             Stage::Merge(ready) => self.merges(table, ready).into_iter().find(|job| accepts(&job.scope)),
@@ -115,7 +121,7 @@ impl Compactor {
         let (limits, now) = (self.config.limits_of(table.tenant()), self.clock.now_ms());
         // A tenant in one shard has only twelve flushes a day, too few to be worth merging before the day is over.
         // It therefore skips interim jobs, whose output would be merged again with the rest of the day.
-        let is_small = !self.views.current().is_in_all_shards(table.tenant());
+        let is_small = self.views.current().is_minor(table.tenant());
         // A block is rolled up once its last day has ended, so even a forced merge keeps today apart.
         let is_of_today = move |block: &Arc<Block>| block.tags.range.end >= period_start(now, DAY_MS);
         let delays_rollups = move |job: &CompactionJob| job.length > DAY_MS && job.blocks.iter().any(is_of_today);

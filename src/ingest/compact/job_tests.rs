@@ -132,7 +132,12 @@ fn a_window_is_merged_once_each_shard_of_a_part_has_flushed_it() {
     ] {
         let (map, division) =
             (ShardMap { epoch: Epoch(1), shards: 4 }, Division { max_series, shards: 4, ..Division::NONE });
-        let jobs = flush_jobs(table(adds).blocks().iter(), map, division, ended_by_ms);
+        let jobs = flush_jobs(
+            table(adds).blocks().iter(),
+            map.for_tenant(&crate::model::TenantId::anonymous(), None),
+            division,
+            ended_by_ms,
+        );
         assert_eq!(Vec::from_iter(jobs.iter().map(|part| part.job.blocks.len())), inputs, "{case}");
     }
 }

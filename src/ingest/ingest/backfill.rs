@@ -16,24 +16,29 @@
 //! (`head`).
 
 use futures::FutureExt;
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::flush::history_queue::LARGE_SAMPLES;
 use super::limits::admit::admit_up_to_age;
 use super::origin::RowClass;
 use super::outcome::{Reason, WriteOutcome};
 use super::pipeline::Rows;
 use super::retries::RequestId;
+use super::shard::entry::RowKind;
 use super::{Ingest, IngestError, Origin};
 use crate::config::Limits;
 use crate::error::Kind;
+use crate::head::Head;
+use crate::meta::protocol;
 use crate::model::labels::LabelBounds;
 use crate::model::time::{WINDOW_MS, format_duration_ms, format_time, window_start};
 use crate::model::{Batch, Labels, TenantId};
 
 /// This much lateness is always allowed, even with a shorter out-of-order window, because senders lag and restart.
 const MIN_LATENESS_MS: i64 = 3_600_000;
-/// Samples older than this are *history*: they bypass the heads and go directly into the tenant's table.
+/// Samples older than this are *history*: they reach the tenant's table in bulk, and need no quota.
 const HISTORY_AGE_MS: i64 = 12 * WINDOW_MS;
 /// Covers all samples that are not history.
 pub(super) const BACKLOG_LATENESS_MS: i64 = HISTORY_AGE_MS + WINDOW_MS;
@@ -67,7 +72,8 @@ pub fn history_before(now: i64) -> i64 {
     window_start(now - HISTORY_AGE_MS)
 }
 
-/// A lower bound on the timestamps that enter heads, milliseconds. It holds even if `now` is a few hours stale.
+/// A lower bound on the timestamps that enter heads other than as history, milliseconds.
+/// It holds even if `now` is a few hours stale.
 pub fn oldest_in_heads(now: i64) -> i64 {
     history_before(now) - 2 * WINDOW_MS
 }
@@ -136,10 +142,13 @@ impl Ingest {
             None => {}
         }
         let metadata = std::mem::take(&mut batch.metadata);
-        let (history, mut rest) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
+        let is_all_history = batch.exemplars.is_empty() && batch.times().all(|t| t < cutoff);
+        let parts = (!is_all_history).then(|| (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff)));
+        let (history, mut rest) =
+            parts.map_or((Cow::Borrowed(&*batch), Batch::default()), |(old, new)| (Cow::Owned(old), new));
         let mut failure = None;
         if let Some(oldest) = history.times().min() {
-            match self.store_history(tenant, history).await {
+            match self.log_history((tenant, class), history, now).await {
                 Ok(stored) => outcome.merge(&stored),
                 // Storing the rest would make the history late when the request is retried.
                 Err(e) if rest.times().max().is_some_and(|newest| oldest < newest.min(now) - max_lateness) => {
@@ -158,6 +167,26 @@ impl Ingest {
             self.append(tenant, &Batch { metadata, ..rest }, Rows::Plain(class), outcome).await?;
         }
         failure.map_or(Ok(()), Err)
+    }
+
+    /// Stores history in the shards' logs, unless it is large enough for blocks of its own, or the heads have no room.
+    async fn log_history(
+        &self,
+        (tenant, class): (&TenantId, RowClass),
+        history: Cow<'_, Batch>,
+        now: i64,
+    ) -> Result<WriteOutcome, IngestError> {
+        let is_possible = self.distributor.context.views.current().protocol_level() >= protocol::LOGGED_HISTORY;
+        if is_possible && suits_heads(&history, now) && self.gate.admit_kind(RowKind::History).is_ok() {
+            let mut outcome = WriteOutcome::default();
+            match self.append(tenant, &history, Rows::History(class.priority), &mut outcome).boxed().await {
+                Ok(()) if !outcome.rejected.iter().any(|(reason, _)| lacks_room(reason)) => return Ok(outcome),
+                // What the shards have taken now counts as repeated.
+                Ok(()) | Err(IngestError::Overloaded(_)) => self.flusher.trigger.notify_one(),
+                Err(e) => return Err(e),
+            }
+        }
+        self.store_history(tenant, history.into_owned()).await
     }
 
     /// Writes samples to the tenant's table, skipping timestamps that it already holds.
@@ -303,6 +332,23 @@ impl Ingest {
         outcome.merge(&history);
         self.append(tenant, &part.part(|t| t >= cutoff), kind, outcome).await
     }
+}
+
+/// Exemplars would push those of today out of the heads.
+fn suits_heads(history: &Batch, now: i64) -> bool {
+    let (mut windows, mut last) = (BTreeSet::new(), None);
+    let fits = |window| {
+        last.replace(window) == Some(window) || !windows.insert(window) || windows.len() <= Head::HISTORY_WINDOWS
+    };
+    let end = history_before(now);
+    history.weight() < LARGE_SAMPLES
+        && history.exemplars.is_empty()
+        && history.times().all(|t| t < end)
+        && history.times().map(window_start).all(fits)
+}
+
+fn lacks_room(reason: Reason) -> bool {
+    matches!(reason, Reason::HeadFull | Reason::TooManyWindows | Reason::SampleTooOld)
 }
 
 /// The outcome of writing all of `history` to the table.

@@ -11,6 +11,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use super::backfill::history_before;
 use super::outcome::{Reason, WriteOutcome};
 use super::precedence::newest_imported;
 use super::stored::StoredValues;
@@ -66,7 +67,8 @@ impl Ingest {
             let wanted = if extent == LookUp::Overlap { &overlap } else { batch };
             Ok(Some(split_stored(batch, &self.read_stored_values(tenant, wanted, 0, Duration::MAX).await?)))
         };
-        let could_replace = batch.times().any(|t| Some(t) <= imported);
+        let history_end = history_before(self.clock.now_ms());
+        let could_replace = batch.times().any(|t| Some(t) <= imported || t < history_end);
         // Each read has the time of a write.
         let timeout = (timeout * batch.series.len().div_ceil(SERIES_PER_READ) as u32).max(2 * MAX_SILENCE);
         let error = tokio::select! {

@@ -36,7 +36,7 @@ use super::limits::sender_clocks::SenderClocks;
 use super::limits::series_budget::SeriesBudgets;
 use super::limits::series_quota::SeriesQuotas;
 use super::metrics::Metrics;
-use super::origin::{Origin, RowClass};
+use super::origin::{Origin, Priority, RowClass};
 use super::outcome::{self, Reason, WriteOutcome};
 use super::shaping::Shaping;
 use super::shard::entry::RowKind;
@@ -65,6 +65,8 @@ pub(super) enum Rows {
     Backlog(RowClass),
     /// Samples whose series need no quota.
     Unlimited(RowClass),
+    /// Samples of any age, whose series need no quota either.
+    History(Priority),
 }
 
 /// The entry point of a node's write path.
@@ -341,6 +343,11 @@ impl Ingest {
                 };
                 Box::pin(self.distributor.append_counting(request, class, outcome)).await
             }
+            Rows::History(priority) => {
+                let request = IngestRequest { out_of_order_ms: i64::MAX, series_out_of_order_ms: None, ..request };
+                let class = RowClass { kind: RowKind::History, priority };
+                Box::pin(self.distributor.append_counting(request, class, outcome)).await
+            }
         }
     }
 
@@ -373,10 +380,11 @@ impl Ingest {
             backlog += closed.map(|w| w.bytes).sum::<u64>();
         }
         self.gate.observe(bytes, backlog);
+        let is_under_pressure = bytes > self.flusher.options.pressure_bytes;
+        self.gate.observe_history(is_under_pressure || self.flusher.history_fill() > 1.0);
         self.config.memory().refresh();
         self.distributor.reserves.update(self.gate.series_reserve_bytes(), self.gate.accepts_new_series());
-        let is_urgent =
-            backlog > self.config.flush.max_backlog_bytes.0 / 2 || bytes > self.flusher.options.pressure_bytes;
+        let is_urgent = backlog > self.config.flush.max_backlog_bytes.0 / 2 || is_under_pressure;
         self.flusher.bucket.troubles.is_flush_urgent.store(is_urgent, Ordering::Relaxed);
         self.metrics.head_series.set(series as i64);
         self.metrics.head_samples.set(samples as i64);

@@ -1,70 +1,41 @@
-//! Decides which tenants are spread over all shards, and starts a new epoch to change the list of spread tenants.
+//! Gives each tenant as many shards as its series need, by starting epochs.
 //!
-//! A flush writes one block for each tenant in each shard, so keeping each small tenant in a single shard (its *home*)
-//! saves many files.
+//! A request costs a log entry, and a flush a block, for each shard of its tenant. So tenants begin in one shard.
 //!
-//! *Flow:* every node that leads a shard estimates the tenants' sizes from its own replicas. It starts an epoch if
-//! enough files would be saved, or if a tenant has outgrown its home. If several nodes propose an epoch at once, meta
-//! accepts only one.
+//! *Flow:* every node that leads a shard estimates the tenants' sizes from its own replicas, and lets `rules` decide.
+//! If several nodes propose an epoch at once, meta accepts only one.
 //!
-//! *Invariants:*
-//! - A cluster with few tenants keeps all of them spread.
-//! - A spread tenant without any series is not removed from the list: it may be a large tenant whose senders are down.
+//! *Invariants:* a burst of series is noticed within [`WATCH_INTERVAL`]. A tenant loses shards by its peak of the last
+//! day or two, as far as this node has seen them.
 //!
-//! *Not here:* the map (`meta::shard_map`), placing the new shards (`meta::admin`).
+//! *Not here:* the map (`meta::shard_map`), placing the new shards (`meta::admin`), sealing the old ones (`flush`).
 
-use std::collections::{BTreeMap, BTreeSet};
+mod rules;
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::flush::lanes::{COPIES_OF_SAMPLES, SERIES_BYTES};
 use super::shard::registry::Shards;
 use crate::config::LiveConfig;
+use crate::env::clock::until_next;
 use crate::env::{LongLock, Rng};
+use crate::memory::Need;
 use crate::meta::admin::ClusterAdmin;
 use crate::meta::{self, State, protocol};
 use crate::model::TenantId;
-use crate::model::cold::CollectTree;
+use rules::{Change, Cluster, DAY, Sizes};
 
-/// Files that a flush writes for one tenant in one shard.
-const FILES_PER_BLOCK: u64 = 4;
-/// Small tenants are moved to their homes once that saves this many files in every flush window.
-const MIN_FILES_SAVED: u64 = 1000;
-/// A tenant is spread again once it exceeds `small_tenant_series` by this factor, so that it does not move often.
+/// A shard holds this many times `small_tenant_series` of a tenant.
 const GROWTH_FACTOR: u64 = 5;
-/// Minimum age of an epoch before it is replaced to save files.
-const MIN_AGE_TO_SAVE: Duration = Duration::from_secs(24 * 3600);
-/// Minimum age of an epoch before it is replaced to spread a tenant that has grown.
-const MIN_AGE_TO_SPREAD: Duration = Duration::from_secs(3600);
-/// The interval between checks of the tenants, as a multiple of `flush.check_interval`.
+/// And fewer, if their flush would take more than the heads' memory divided by this.
+const FLUSH_MEMORY_DIVISOR: u64 = 4;
+/// The interval between checks of all tenants, as a multiple of `flush.check_interval`.
 const CHECK_INTERVAL_FACTOR: u32 = 4;
+/// How often the series of the node are counted. The tenants are checked early if these have grown by a tenth.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The inputs of a decision.
-struct TenantSizes<'a> {
-    /// The estimated number of series of each tenant that has any.
-    series: BTreeMap<TenantId, u64>,
-    /// The current list of spread tenants; `None` if all tenants are spread.
-    spread: Option<&'a BTreeSet<TenantId>>,
-    shards: u64,
-    /// How long ago the epoch began, or `Duration::MAX` if that was before this node started.
-    epoch_age: Duration,
-}
-
-impl TenantSizes<'_> {
-    /// Returns the spread tenants of the next epoch, if one should begin. A tenant below `small` series is small.
-    fn next_spread(&self, small: u64) -> Option<BTreeSet<TenantId>> {
-        let is_spread = |tenant| self.spread.is_none_or(|spread| spread.contains(tenant));
-        let movable = self.series.iter().filter(|(tenant, series)| is_spread(*tenant) && **series < small);
-        let files_saved: u64 = movable.map(|(_, series)| (self.shards.min(*series) - 1) * FILES_PER_BLOCK).sum();
-        let has_grown =
-            self.series.iter().any(|(tenant, n)| !is_spread(tenant) && *n > small.saturating_mul(GROWTH_FACTOR));
-        let is_due = (files_saved >= MIN_FILES_SAVED && self.epoch_age >= MIN_AGE_TO_SAVE)
-            || (has_grown && self.shards > 1 && self.epoch_age >= MIN_AGE_TO_SPREAD);
-        let large = self.series.iter().filter(|(_, series)| **series >= small).map(|(tenant, _)| tenant);
-        let idle = self.spread.into_iter().flatten().filter(|tenant| !self.series.contains_key(*tenant));
-        is_due.then(|| large.chain(idle).cloned().collect_tree())
-    }
-}
-
-/// Keeps the list of spread tenants up to date.
+/// Keeps the tenants' shards in proportion to their series.
 pub struct SpreadPlanner {
     pub meta: meta::Client,
     /// The replicas of this node.
@@ -72,61 +43,127 @@ pub struct SpreadPlanner {
     pub config: LiveConfig,
 }
 
+/// The largest size of each tenant on this day of the node's life, and on the one before.
+#[derive(Default)]
+struct Peaks {
+    day: u64,
+    days: [Sizes; 2],
+}
+
+impl Peaks {
+    fn record(&mut self, sizes: &Sizes, now: Duration) -> Sizes {
+        let day = now.as_secs() / DAY.as_secs();
+        if std::mem::replace(&mut self.day, day) != day {
+            self.days = [Sizes::new(), std::mem::take(&mut self.days[0])];
+        }
+        raise(&mut self.days[0], sizes);
+        let mut peaks = self.days[0].clone();
+        raise(&mut peaks, &self.days[1]);
+        peaks
+    }
+}
+
+fn raise(peaks: &mut Sizes, sizes: &Sizes) {
+    for (tenant, size) in sizes {
+        let peak = peaks.entry(tenant.clone()).or_default();
+        *peak = (*peak).max(*size);
+    }
+}
+
 impl SpreadPlanner {
     /// Checks the tenants periodically, until dropped. `rng` generates the ids of new replicas.
     pub async fn run(self, rng: impl Rng) {
+        let (clock, interval) = (&*self.meta.clock, self.config.flush.check_interval * CHECK_INTERVAL_FACTOR);
         let (mut epoch, mut began) = (self.meta.views.current().shard_map.epoch, None);
+        let (mut checked_at, mut checked_series, mut peaks) = (clock.monotonic(), 0, Peaks::default());
         loop {
-            tokio::time::sleep(self.config.flush.check_interval * CHECK_INTERVAL_FACTOR).await;
-            let (state, now) = (self.meta.views.current(), self.meta.clock.monotonic());
+            tokio::time::sleep(until_next(WATCH_INTERVAL, clock).min(interval)).await;
+            let (state, now) = (self.meta.views.current(), clock.monotonic());
             if state.shard_map.epoch != epoch {
-                (epoch, began) = (state.shard_map.epoch, Some(now));
+                (epoch, began, checked_series) = (state.shard_map.epoch, Some(now), 0);
             }
+            let (is_regular, series) = (now >= checked_at + interval, self.local_series(&state));
+            if !is_regular && series <= checked_series + checked_series / 10 {
+                continue;
+            }
+            checked_series = series;
+            checked_at = if is_regular { now } else { checked_at };
             let epoch_age = began.map_or(Duration::MAX, |began| now.saturating_sub(began));
-            let Some(spread) = self.plan(&state, epoch_age) else { continue };
-            let (tenants, admin) = (
-                spread.as_ref().map(BTreeSet::len),
-                ClusterAdmin { meta: &self.meta, local_replica: Box::new(|_| None), rng: &rng },
-            );
-            match admin.set_spread(&state, spread).await {
-                Ok(()) => tracing::info!(spread_tenants = tenants, "began an epoch to move tenants between shards"),
-                Err(e) => tracing::info!(error = %e, "cannot move tenants between shards yet"),
+            let (cluster, sizes) = (self.cluster(&state, epoch_age), self.sizes(&state));
+            let peaks = peaks.record(&sizes, now);
+            let may_narrow = is_regular && self.shards.memory.admit(0, Need::Growth).is_ok();
+            let change = cluster.growth(&sizes).or_else(|| cluster.narrowing(&peaks).filter(|_| may_narrow));
+            if let Some(change) = change.filter(|_| self.may_plan(&state)) {
+                self.begin_epoch(&state, change, &rng).await;
             }
         }
     }
 
-    /// Returns the spread tenants of a new epoch, if one should begin. The inner `None` spreads all tenants.
-    fn plan(&self, state: &State, epoch_age: Duration) -> Option<Option<BTreeSet<TenantId>>> {
-        // Wait while the shards of an earlier epoch still exist.
-        let ([map], replicas) = (&state.epochs[..], self.shards.all()) else { return None };
+    fn may_plan(&self, state: &State) -> bool {
+        let mut led = self.shards.all().to_vec().into_iter().filter(|shard| shard.group.is_leader());
+        state.protocol_level() >= protocol::HOME_SHARDS && led.any(|shard| shard.epoch == state.shard_map.epoch)
+    }
+
+    async fn begin_epoch(&self, state: &State, Change { widths, grown }: Change, rng: &impl Rng) {
+        let admin = ClusterAdmin { meta: &self.meta, local_replica: Box::new(|_| None), rng };
+        match (admin.set_widths(state, widths, grown.is_some()).await, grown) {
+            (Ok(()), Some(tenant)) => tracing::info!(%tenant, "began an epoch to give a tenant more shards"),
+            (Ok(()), None) => tracing::info!("began an epoch to move tenants between shards"),
+            // Another node was first.
+            (Err(_), _) if self.meta.views.current().shard_map != state.shard_map => {}
+            (Err(e), _) => tracing::info!(error = %e, "cannot move tenants between shards yet"),
+        }
+    }
+
+    fn series_per_shard(&self) -> u64 {
+        self.config.small_tenant_series.saturating_mul(GROWTH_FACTOR)
+    }
+
+    fn cluster(&self, state: &State, epoch_age: Duration) -> Cluster {
+        Cluster {
+            shards: state.shard_map.shards,
+            widths: state.newest_widths(),
+            series_per_shard: self.series_per_shard(),
+            has_widths: state.protocol_level() >= protocol::WIDTHS,
+            live_epochs: state.epochs.len(),
+            epoch_age,
+        }
+    }
+
+    fn local_series(&self, state: &State) -> usize {
+        let shards = self.shards.all();
+        let newest = shards.iter().filter(|shard| shard.epoch == state.shard_map.epoch);
+        newest.map(|shard| shard.state.lock_read().head.series_count()).sum()
+    }
+
+    /// The series of each tenant that has any here. They count for more if their flush needs much memory.
+    fn sizes(&self, state: &State) -> Sizes {
+        let (map, flush_limit) = (state.shard_map, state.smallest_head_bytes() / FLUSH_MEMORY_DIVISOR);
         // A learner may not have caught up.
-        let replicas: Vec<_> =
-            replicas.iter().filter(|shard| shard.epoch == map.epoch && shard.group.is_voter()).collect();
-        if state.protocol_level() < protocol::HOME_SHARDS || !replicas.iter().any(|shard| shard.group.is_leader()) {
-            return None;
-        }
-        let (spread, small) = (state.spread.get(&map.epoch).map(|spread| &**spread), self.config.small_tenant_series);
-        if small == 0 {
-            return (spread.is_some() && epoch_age >= MIN_AGE_TO_SPREAD).then_some(None);
-        }
-        let mut series = BTreeMap::<TenantId, u64>::new();
+        let mut replicas = self.shards.all().to_vec();
+        replicas.retain(|shard| shard.epoch == map.epoch && shard.group.is_voter());
+        let mut sizes = BTreeMap::<TenantId, u64>::new();
         for shard in &replicas {
             let head = &shard.state.lock_read().head;
+            let window_bytes = head.windows().iter().map(|window| window.bytes as usize).max().unwrap_or(0);
+            let flush_bytes = SERIES_BYTES + window_bytes * COPIES_OF_SAMPLES / head.series_count().max(1);
+            let weight = self.series_per_shard() as f64 * flush_bytes as f64 / flush_limit as f64;
+            let weight = if flush_limit == 0 { 1.0 } else { weight.max(1.0) };
             for (_, tenant) in head.tenants() {
                 // Take the larger count, because a flush may have removed active series from the head.
-                let held =
-                    head.tenant_stats(tenant).map_or(0, |stats| stats.series as u64).max(head.active_series(tenant));
-                if held > 0 {
-                    *series.entry(tenant.clone()).or_default() += held;
+                let held = head.tenant_stats(tenant).map_or(0, |stats| stats.series as u64);
+                if let series @ 1.. = held.max(head.active_series(tenant)) {
+                    *sizes.entry(tenant.clone()).or_default() += (series as f64 * weight) as u64;
                 }
             }
         }
-        let shards = u64::from(map.shards);
-        // This node sees only its own replicas' share of a spread tenant, so extrapolate to all shards.
-        for (_, series) in series.iter_mut().filter(|(tenant, _)| map.for_tenant(tenant, spread).home.is_none()) {
-            *series = (*series * shards).div_ceil(replicas.len() as u64);
+        // The shards on other nodes look the same.
+        for (tenant, size) in &mut sizes {
+            let map = state.tenant_map(map, tenant);
+            let seen = replicas.iter().filter(|shard| map.uses(shard.id)).count().max(1);
+            *size = size.saturating_mul(map.width().into()).div_ceil(seen as u64);
         }
-        TenantSizes { series, spread, shards, epoch_age }.next_spread(small).map(Some)
+        sizes
     }
 }
 
@@ -135,22 +172,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_begins_only_when_it_pays() {
-        let tenant = |name: &str| TenantId::new(name).unwrap();
-        let names = |list: &[&str]| list.iter().map(|name| tenant(name)).collect::<BTreeSet<_>>();
-        let decide = |small_tenants: usize, (name, size): (&str, u64), spread: Option<&[&str]>, hours: u64| {
-            let series =
-                (0..small_tenants).map(|n| (tenant(&format!("t{n}")), 20)).chain([(tenant(name), size)]).collect();
-            let (spread, epoch_age) = (spread.map(names), Duration::from_secs(hours * 3600));
-            TenantSizes { series, spread: spread.as_ref(), shards: 12, epoch_age }.next_spread(10_000)
-        };
-        // Each small tenant saves 44 files.
-        assert_eq!(decide(22, ("large", 10_000), None, 24), None);
-        assert_eq!(decide(23, ("large", 10_000), None, 24), Some(names(&["large"])));
-        assert_eq!(decide(23, ("large", 10_000), None, 23), None);
-        assert_eq!(decide(999, ("large", 10_000), Some(&["large"]), 99), None, "they are at home already");
-        assert_eq!(decide(1, ("grown", 50_000), Some(&[]), 99), None);
-        assert_eq!(decide(1, ("grown", 50_001), Some(&[]), 0), None);
-        assert_eq!(decide(1, ("grown", 50_001), Some(&["idle", "t0"]), 1), Some(names(&["grown", "idle"])));
+    fn a_peak_is_remembered_for_at_least_a_day() {
+        let (mut peaks, tenant) = (Peaks::default(), TenantId::anonymous());
+        let mut record = |(hour, size)| peaks.record(&[(tenant.clone(), size)].into(), DAY / 24 * hour)[&tenant];
+        assert_eq!([(1, 5), (23, 9), (24, 1), (47, 2), (48, 1)].map(&mut record), [5, 9, 9, 9, 2]);
     }
 }

@@ -90,7 +90,7 @@ impl Querier {
         let marks = || newest_per_head().map(|(_, watermark)| watermark);
         let until = marks().map(|mark| mark.map_or(i64::MIN, |mark| mark.t.saturating_sub(1))).fold(until, i64::min);
         let watermarks = Xxh3Builder::new().hash_one(marks().map(|mark| Some(mark?.since)).collect::<Vec<_>>());
-        // Samples before `oldest_in_heads` are written directly to the table, which changes the history version.
+        // Samples before `oldest_in_heads` are history, which changes the table's history version or a watermark.
         let enforces_lateness = self.meta.current().protocol_level() >= protocol::LATENESS;
         let until = if enforces_lateness { until.max(oldest_in_heads(now) - 1) } else { until };
         let epoch = heads.iter().map(HeadRead::epoch).max().unwrap_or_default();

@@ -13,7 +13,7 @@ use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataValue;
 
 use super::exchange::{self, Exchange, RequestStream};
-use super::{Client, IdentityInterceptor, PeerChannel, PeerError, PeerRegistry, Peers, client_over, failed, in_bursts};
+use super::{Client, IdentityInterceptor, PeerChannel, PeerError, PeerRegistry, Peers, client_over, failed};
 use crate::model::NodeId;
 use crate::proto::v1::{ExchangeResponse, RequestPayload};
 
@@ -118,9 +118,8 @@ impl Peers {
         if let Some(open) = registry.open_exchange(node, lane) {
             return Ok(open);
         }
-        let open = move |requests: RequestStream| {
-            let requests = in_bursts(requests, lane);
-            async move { client.exchange(requests).await.map(tonic::Response::into_inner) }
+        let open = move |requests: RequestStream| async move {
+            client.exchange(requests).await.map(tonic::Response::into_inner)
         };
         let exchange = Exchange::start(open, Arc::clone(&registry.exchange_closed));
         registry.exchanges.insert((node, lane), Arc::clone(&exchange));

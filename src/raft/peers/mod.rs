@@ -15,7 +15,6 @@
 //!
 //! *Not here:* the content of requests (`raft`, `ingest`, `query`, `node`), the server side (`api::grpc`).
 
-mod bursts;
 mod channel;
 mod compat;
 mod compression;
@@ -65,8 +64,6 @@ use crate::proto::v1::peer_client::PeerClient;
 use crate::proto::v1::{
     AppendReply, AppendRequest, ExchangeResponse, RaftMessage, RequestPayload, ResponsePayload, StatusRequest,
 };
-#[doc(hidden)]
-pub use bursts::in_bursts;
 pub use channel::{PeerChannel, SimulatedHandler};
 pub use compression::{compress_zstd, decompress_request, decompress_zstd};
 #[doc(hidden)]
@@ -87,6 +84,8 @@ pub const TO: &str = "metrolith-to";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// HTTP/2 keep-alive interval and timeout. They detect dead machines, which do not close their connections.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
+/// A server pings only to free the connections of dead clients. Each ping wakes two idle nodes.
+const SERVER_KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// Flow-control window of a connection. Each stream has a smaller window, so that a stalled stream, such as a snapshot
 /// to a slow disk, cannot block the others.
 const WINDOW_BYTES: u32 = 256 << 20;
@@ -294,6 +293,8 @@ impl Peers {
         groups: Vec<u64>,
         timeout: Duration,
     ) -> Result<Bytes, PeerError> {
+        // A read waits for quiesced groups too, so their leaders have to be replaced soon if they hang.
+        self.probes().watch(node);
         match self.call(node, RequestPayload::Statuses(StatusRequest { groups }), timeout).await?.payload {
             Some(ResponsePayload::Statuses(value)) => Ok(value),
             _ => Err(unexpected_response(node)),
@@ -380,7 +381,7 @@ pub fn server() -> Server {
     Server::builder()
         .initial_connection_window_size(WINDOW_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .http2_keepalive_interval(Some(KEEP_ALIVE.0))
+        .http2_keepalive_interval(Some(SERVER_KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE.1))
 }
 

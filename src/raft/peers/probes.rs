@@ -1,6 +1,7 @@
 //! The last successful probe of each other node, and its clock offset.
 //!
 //! *Terms:* a node is *watched*, and probed often, while callers ask whether it is alive, and while it does not answer.
+//! It is *followed*, and probed once a second, while it only leads quiesced groups of this node.
 //! Otherwise it is presumed alive. So traffic grows with the pairs of nodes that depend on each other, not with all.
 //!
 //! *Invariants:* probe times come from this node's monotonic clock, so a peer's response cannot shift them.
@@ -22,15 +23,17 @@ use tokio::time::Instant;
 use super::exchange::response_result;
 use super::{Lane, Peers, Timing};
 use crate::env::Clock;
+pub use crate::env::durations::PROBE_INTERVAL;
 use crate::model::NodeId;
 use crate::proto::v1::{ExchangeResponse, RequestPayload, StatusRequest};
 
-/// The time between two probes of a watched node.
-pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const LATE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node stays watched after a caller has asked about it.
 const WATCH_DURATION: Duration = Duration::from_secs(5);
+
+/// A followed node is probed at the first tick after this time.
+const MAX_FOLLOWED_AGE: Duration = Duration::from_millis(900);
 
 /// The result of a successful probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,15 +61,18 @@ struct ProbedNode {
     /// Whether a caller has asked about the node since the last [`PeerProbes::begin_probe`].
     is_asked_about: AtomicBool,
     watched_until: Duration,
+    /// The same, for a caller that follows it.
+    is_followed: AtomicBool,
 }
 
 impl PeerProbes {
     pub fn record(&self, node: NodeId, probe: PeerProbe) {
         let mut nodes = self.nodes.write();
-        let (is_asked_about, watched_until) =
-            nodes.remove(&node).map(|known| (known.is_asked_about, known.watched_until)).unwrap_or_default();
-        let alive_at = Some(probe.at);
-        nodes.insert(node, ProbedNode { probe, alive_at, is_answer_missing: false, is_asked_about, watched_until });
+        let interest = nodes.remove(&node).map(|known| (known.is_asked_about, known.watched_until, known.is_followed));
+        let ((is_asked_about, watched_until, is_followed), alive_at) = (interest.unwrap_or_default(), Some(probe.at));
+        let known =
+            ProbedNode { probe, alive_at, is_answer_missing: false, is_asked_about, watched_until, is_followed };
+        nodes.insert(node, known);
     }
 
     /// Returns whether to probe a node now: if it is watched, or its last probe is older than `max_age`. Call this every
@@ -78,6 +84,7 @@ impl PeerProbes {
         if std::mem::take(known.is_asked_about.get_mut()) {
             known.watched_until = now + WATCH_DURATION;
         }
+        let max_age = if std::mem::take(known.is_followed.get_mut()) { max_age.min(MAX_FOLLOWED_AGE) } else { max_age };
         let is_due =
             known.is_answer_missing || now < known.watched_until || now.saturating_sub(known.probe.at) > max_age;
         known.alive_at = is_due.then_some(known.alive_at.unwrap_or(now.saturating_sub(PROBE_INTERVAL)));
@@ -89,13 +96,21 @@ impl PeerProbes {
     /// count: one that an answer needs, and one by which it may vary.
     #[doc(hidden)]
     pub fn silence(&self, node: NodeId, now: Duration) -> Option<Duration> {
+        self.watch(node);
+        self.follow(node, now)
+    }
+
+    /// Like [`Self::silence`], but does not watch the node. A silence may then be noticed up to a second later.
+    #[doc(hidden)]
+    pub fn follow(&self, node: NodeId, now: Duration) -> Option<Duration> {
         let nodes = self.nodes.read();
         let known = nodes.get(&node)?;
-        known.is_asked_about.store(true, Ordering::Relaxed);
+        known.is_followed.store(true, Ordering::Relaxed);
         Some(now.saturating_sub(known.alive_at.unwrap_or(now) + self.timing.last_round_trip(node) * 2))
     }
 
-    pub(crate) fn watch(&self, node: NodeId) {
+    #[doc(hidden)]
+    pub fn watch(&self, node: NodeId) {
         if let Some(known) = self.nodes.read().get(&node) {
             known.is_asked_about.store(true, Ordering::Relaxed);
         }
@@ -240,5 +255,19 @@ mod tests {
         assert_eq!(silence(300), Some(Duration::ZERO));
         assert_eq!(run(&probes, 300..400, false, Duration::MAX), 100);
         assert_eq!(silence(400), Some(PROBE_INTERVAL * 101), "the time without probes does not count");
+    }
+
+    #[test]
+    fn a_followed_node_is_probed_each_second_until_it_is_silent() {
+        let probes = PeerProbes::default();
+        probes.record(NODE, PeerProbe { at: Duration::ZERO, ahead_ms: None });
+        let tick = |n: u32| {
+            let silence = probes.follow(NODE, PROBE_INTERVAL * n).unwrap();
+            (silence.as_millis(), probes.begin_probe(NODE, PROBE_INTERVAL * n, Duration::MAX))
+        };
+        assert_eq!(
+            [1, 2, 3, 4, 5, 6].map(tick),
+            [(250, false), (0, false), (0, false), (0, true), (500, true), (750, true)]
+        );
     }
 }

@@ -54,7 +54,17 @@ impl Peers {
     /// Flushes the shards that `node` leads to the bucket, and returns their group ids.
     #[metrolith_macros::boxed]
     pub async fn flush(&self, node: NodeId, timeout: Duration) -> Result<Vec<u64>, PeerError> {
-        match self.call(node, RequestPayload::Flush(FlushRequest {}), timeout).await?.payload {
+        self.flush_as(node, FlushRequest::default(), timeout).await
+    }
+
+    #[doc(hidden)]
+    pub async fn flush_as(
+        &self,
+        node: NodeId,
+        request: FlushRequest,
+        timeout: Duration,
+    ) -> Result<Vec<u64>, PeerError> {
+        match self.call(node, RequestPayload::Flush(request), timeout).await?.payload {
             Some(ResponsePayload::Flush(FlushReply { groups })) => Ok(groups),
             _ => Err(unexpected_response(node)),
         }

@@ -48,6 +48,11 @@ impl Group {
         server.membership_config.nodes().count() <= 1
     }
 
+    #[doc(hidden)]
+    pub fn is_quiesced(&self) -> bool {
+        !self.inner.timers_enabled.load(Ordering::Relaxed)
+    }
+
     /// Enables or disables the timers: heartbeats on a leader, the election timeout on a follower.
     pub fn set_timers_enabled(&self, enabled: bool) {
         self.inner.timers_enabled.store(enabled, Ordering::Relaxed);

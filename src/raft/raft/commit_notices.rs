@@ -16,9 +16,8 @@ use tokio::time::{Instant, timeout};
 
 use super::frame::entry_size;
 use super::types::TypeConfig;
+use crate::env::durations::MAX_COMMIT_NOTICE_DELAY as MAX_DELAY;
 
-/// By then a heartbeat has announced the commit anyway.
-const MAX_DELAY: Duration = Duration::from_secs(1);
 /// The next entry is expected within so many times the gap between the last two.
 const EXPECTED_GAPS: u32 = 3;
 /// Beside so many bytes of entries, a notice costs little. They may also hold a burst of new series, which the limits

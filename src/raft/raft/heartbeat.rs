@@ -16,12 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::group::Group;
 use super::transport::Raft;
-
-/// A leader leaves its followers without a request for at most so many intervals, and part of another.
-const QUIET_BEATS: u32 = 3;
-/// A pause of the process adds to that silence. After one, every beat is sent for this long, which outlasts the
-/// cooldown of `node::failover`.
-const CAUTION: Duration = Duration::from_secs(20);
+use crate::env::durations::{CAUTION_AFTER_PAUSE, QUIET_BEATS};
 
 /// Switches ticks, and triggers the heartbeats of leaders, until `groups` returns `None` (the host was dropped).
 pub(super) async fn run(interval: Duration, first_beat: Instant, groups: impl Fn() -> Option<Vec<Group>>) {
@@ -30,7 +25,7 @@ pub(super) async fn run(interval: Duration, first_beat: Instant, groups: impl Fn
     let mut paused_at = None;
     loop {
         let was_paused = ticks.tick().await.elapsed() > interval;
-        let was_cautious = paused_at.is_some_and(|at: Instant| at.elapsed() < CAUTION);
+        let was_cautious = paused_at.is_some_and(|at: Instant| at.elapsed() < CAUTION_AFTER_PAUSE);
         if was_paused {
             paused_at = Some(Instant::now());
         }

@@ -16,25 +16,16 @@ use tokio::sync::oneshot;
 
 use super::frame::entry_size;
 use super::index::{EntrySlot, GroupLog};
-use super::types::{Entry, LogId, TypeConfig, Vote};
+use super::types::{Entry, GroupId, LogId, TypeConfig, Vote};
 
 /// Maximum size of a group commit; a larger operation gets a commit of its own.
 pub(super) const BATCH_BYTES: usize = 8 << 20;
 
-/// How long an idle writer waits after an append. A request appends to all shards within about this time. Without the
-/// delay, the first would get a sync of its own, for which the others would have to wait.
-const COMMIT_DELAY: Duration = Duration::from_micros(200);
-/// The same in a cluster, where the entries of one request come from several leaders. A replicated shard proposes at
-/// most every 20 ms, so this does not limit its rate.
-const REPLICATED_COMMIT_DELAY: Duration = Duration::from_millis(4);
-/// A smaller append, such as a pulse or the result of a rule, mostly comes alone.
+/// How long an idle writer waits for the entries that other leaders make of the same request. A replicated shard
+/// proposes at most every 20 ms, so this does not limit its rate.
+const COMMIT_DELAY: Duration = Duration::from_millis(4);
+/// A smaller append, such as the result of a rule, mostly comes alone.
 const MIN_SPREAD_BYTES: usize = 400;
-/// Where requests are rare, a commit waits up to so many further delays for the shards that it lacks.
-const MAX_EXTRA_DELAYS: u32 = 12;
-/// And so many for each entry that it has, because a lone entry may be all that comes.
-const DELAYS_PER_ENTRY: usize = 3;
-/// All delays take at most the time since the last request divided by this, so they cost a busy sender nothing.
-const PAUSE_DIVISOR: u32 = 8;
 
 /// So many expendable appends get a group commit of their own.
 const MAX_DEFERRED: usize = 512;
@@ -84,8 +75,11 @@ pub(crate) enum LogOpKind {
 }
 
 impl LogOp {
-    fn appends_to_replicated_shard(&self) -> bool {
-        matches!(self.kind, LogOpKind::Append(_)) && is_replicated_shard(&self.group)
+    /// The replicated shard for which this may be a part of a request.
+    pub(super) fn written_shard(&self) -> Option<GroupId> {
+        let is_shard = self.group.id.shard().is_some() && self.group.is_replicated.load(Ordering::Relaxed);
+        let is_part = matches!(self.kind, LogOpKind::Append(_)) && self.size() >= MIN_SPREAD_BYTES;
+        (is_shard && is_part).then_some(self.group.id)
     }
 
     fn size(&self) -> usize {
@@ -96,48 +90,16 @@ impl LogOp {
     }
 }
 
-pub(super) fn is_replicated_shard(group: &GroupLog) -> bool {
-    group.id.shard().is_some() && group.is_replicated.load(Ordering::Relaxed)
-}
-
-/// Lets the entries of one request share a sync, and so their acknowledgements a socket write. A request has rows for
-/// nearly every shard, but their leaders propose at different moments.
-#[derive(Default)]
-pub(super) struct Stragglers {
-    /// The monotonic time at which the last commit for replicated shards ended.
-    committed_at: Option<Duration>,
-}
-
-impl Stragglers {
-    /// The waits that a group commit may take, while it [`lacks_shards`].
-    pub(super) fn delays(&self, now: Duration) -> impl Iterator<Item = Duration> + use<> {
-        let allowed = now.saturating_sub(self.committed_at.unwrap_or(now)) / PAUSE_DIVISOR;
-        let fits = move |count: &u32| REPLICATED_COMMIT_DELAY * (count + 1) <= allowed;
-        (1..=MAX_EXTRA_DELAYS).take_while(fits).map(|_| REPLICATED_COMMIT_DELAY)
-    }
-
-    pub(super) fn record_commit(&mut self, ops: &[LogOp], now: Duration) {
-        if ops.iter().any(LogOp::appends_to_replicated_shard) {
-            self.committed_at = Some(now);
-        }
-    }
-}
-
-/// Whether `ops` look like the beginning of a request to all `shards`, after so many extra `delays`. Votes and other
-/// groups' entries must not wait.
-pub(super) fn lacks_shards(ops: &[LogOp], shards: usize, delays: usize) -> bool {
-    ops.len() < shards
-        && delays < ops.len() * DELAYS_PER_ENTRY
-        && ops.iter().all(LogOp::appends_to_replicated_shard)
-        && ops.iter().any(|op| op.size() >= MIN_SPREAD_BYTES)
-}
-
-/// Waits for the first operation of a group commit, and gives others the time to join an append.
-pub(super) fn wait_for_batch(queue: &Receiver<LogOp>, sleep: impl FnOnce(Duration)) -> Option<LogOp> {
+/// Waits for the first operation of a group commit. If several shards are written to, as a change from the `last_shard`
+/// shows, the others get the time to join it.
+pub(super) fn wait_for_batch(
+    queue: &Receiver<LogOp>,
+    last_shard: Option<GroupId>,
+    sleep: impl FnOnce(Duration),
+) -> Option<LogOp> {
     let first = queue.recv().ok()?;
-    if matches!(first.kind, LogOpKind::Append(_)) {
-        let is_spread = first.group.is_replicated.load(Ordering::Relaxed) && first.size() >= MIN_SPREAD_BYTES;
-        sleep(if is_spread { REPLICATED_COMMIT_DELAY } else { COMMIT_DELAY });
+    if first.written_shard().is_some_and(|shard| Some(shard) != last_shard) {
+        sleep(COMMIT_DELAY);
     }
     Some(first)
 }
@@ -150,18 +112,8 @@ pub(super) fn dequeue_batch(
     ops: &mut Vec<LogOp>,
     next: &mut Option<LogOp>,
 ) -> usize {
-    let bytes = first.size();
+    let mut bytes = first.size();
     ops.push(first);
-    extend_batch(bytes, queue, ops, next)
-}
-
-/// Like [`dequeue_batch`], for a group commit that already has so many `bytes`.
-pub(super) fn extend_batch(
-    mut bytes: usize,
-    queue: &Receiver<LogOp>,
-    ops: &mut Vec<LogOp>,
-    next: &mut Option<LogOp>,
-) -> usize {
     while let Ok(op) = queue.try_recv() {
         if bytes + op.size() > BATCH_BYTES {
             *next = Some(op);
@@ -188,7 +140,7 @@ pub(super) fn defer(ops: &mut [LogOp]) -> bool {
 mod tests {
     use super::*;
     use crate::raft::index::GroupState;
-    use crate::raft::types::{Command, GroupId, Payload};
+    use crate::raft::types::{Command, Payload};
 
     const SHARD: GroupId = GroupId(1);
 
@@ -201,53 +153,18 @@ mod tests {
     }
 
     #[test]
-    fn only_the_beginning_of_a_large_request_waits_for_more() {
-        let large = || append(SHARD, true, 2000);
-        assert!(lacks_shards(&[large(), large()], 3, 0));
-        assert!(!lacks_shards(&[large(), large()], 2, 0));
-        assert_eq!([2, 3].map(|delays| lacks_shards(&[large()], 3, delays)), [true, false]);
-        assert!(!lacks_shards(&[append(SHARD, true, 50)], 3, 0));
-        let vote = LogOp { kind: LogOpKind::Vote(Vote::new(2, 1)), ..large() };
-        for urgent in [vote, append(GroupId::ALERTING, true, 2000), append(SHARD, false, 2000)] {
-            assert!(!lacks_shards(&[large(), urgent], 3, 0));
-        }
-    }
-
-    #[test]
-    fn the_wait_for_stragglers_is_a_small_part_of_the_pause_before() {
-        let mut stragglers = Stragglers::default();
-        stragglers.record_commit(&[append(SHARD, true, 2000)], Duration::ZERO);
-        stragglers.record_commit(&[append(GroupId::ALERTING, true, 50)], Duration::from_millis(50));
-        let wait_ms = |ms| stragglers.delays(Duration::from_millis(ms)).sum::<Duration>().as_millis();
-        assert_eq!([60, 130, 500, 60_000].map(wait_ms), [0, 12, 48, 48]);
-    }
-
-    #[test]
-    fn only_a_large_replicated_append_waits_for_other_leaders() {
-        for (is_replicated, bytes, expected) in
-            [(true, 2000, REPLICATED_COMMIT_DELAY), (true, 50, COMMIT_DELAY), (false, 2000, COMMIT_DELAY)]
-        {
+    fn only_a_large_append_to_one_of_several_replicated_shards_waits_for_other_leaders() {
+        for (group, is_replicated, bytes, last_shard, expected) in [
+            (SHARD, true, 2000, GroupId(2), COMMIT_DELAY),
+            (SHARD, true, 2000, SHARD, Duration::ZERO),
+            (SHARD, true, 50, GroupId(2), Duration::ZERO),
+            (SHARD, false, 2000, GroupId(2), Duration::ZERO),
+            (GroupId::ALERTING, true, 2000, SHARD, Duration::ZERO),
+        ] {
             let ((sender, queue), mut waited) = (std::sync::mpsc::channel(), Duration::ZERO);
-            sender.send(append(SHARD, is_replicated, bytes)).unwrap();
-            assert!(wait_for_batch(&queue, |delay| waited = delay).is_some());
+            sender.send(append(group, is_replicated, bytes)).unwrap();
+            assert!(wait_for_batch(&queue, Some(last_shard), |delay| waited = delay).is_some());
             assert_eq!(waited, expected);
-        }
-    }
-
-    #[test]
-    fn an_idle_writer_lets_others_join_an_append_and_nothing_else() {
-        let group = GroupLog::new(GroupId::ALERTING, 1, GroupState::default());
-        for (kind, expected) in [(LogOpKind::Append(Vec::new()), 2), (LogOpKind::Flush, 1)] {
-            let ((sender, queue), mut batch) = (std::sync::mpsc::channel(), Vec::new());
-            let send =
-                |kind| sender.send(LogOp { group: Arc::clone(&group), kind, callback: WriteCallback::Ignore }).unwrap();
-            send(kind);
-            let first = wait_for_batch(&queue, |delay| {
-                assert!((100..1000).contains(&delay.as_micros()), "{delay:?}");
-                send(LogOpKind::Append(Vec::new()));
-            });
-            dequeue_batch(first.unwrap(), &queue, &mut batch, &mut None);
-            assert_eq!(batch.len(), expected);
         }
     }
 }

@@ -23,10 +23,7 @@ use super::context::{LogContext, LogUsage};
 use super::frame::{BatchBuf, FrameHeader, FrameKind};
 use super::index::{FrameLocation, GroupLog};
 use super::log_limit::log_limit;
-use super::ops::{
-    BATCH_BYTES, LogOp, LogOpKind, Stragglers, defer, dequeue_batch, extend_batch, is_replicated_shard, lacks_shards,
-    wait_for_batch,
-};
+use super::ops::{BATCH_BYTES, LogOp, LogOpKind, defer, dequeue_batch, wait_for_batch};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::types::GroupId;
 
@@ -109,24 +106,18 @@ impl LogWriter {
     pub(crate) fn run(mut self, queue: &Receiver<LogOp>) {
         let mut ops = Vec::new();
         let mut next = None;
-        let mut stragglers = Stragglers::default();
-        while let Some(first) = next.take().or_else(|| queue.try_recv().ok()).or_else(|| wait_for_batch(queue, sleep)) {
-            let mut bytes = dequeue_batch(first, queue, &mut ops, &mut next);
-            for (waited, delay) in stragglers.delays(self.shared.clock.monotonic()).enumerate() {
-                let shards = self.tails.values().filter(|tail| is_replicated_shard(&tail.group)).count();
-                if next.is_some() || !lacks_shards(&ops, shards, waited) {
-                    break;
-                }
-                sleep(delay);
-                bytes = extend_batch(bytes, queue, &mut ops, &mut next);
-            }
+        let mut last_shard = None;
+        while let Some(first) =
+            next.take().or_else(|| queue.try_recv().ok()).or_else(|| wait_for_batch(queue, last_shard, sleep))
+        {
+            let bytes = dequeue_batch(first, queue, &mut ops, &mut next);
+            last_shard = ops.iter().rev().find_map(LogOp::written_shard).or(last_shard);
             if defer(&mut ops) {
                 continue;
             }
             self.shared.set_writing(true);
             let write_result = self.write(&mut ops, bytes);
             let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
-            stragglers.record_commit(&ops, self.shared.clock.monotonic());
             self.complete_batch(&mut ops, sync_result);
             self.shared.set_writing(false);
         }

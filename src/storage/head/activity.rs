@@ -41,6 +41,12 @@ impl ActiveSeriesCounts {
         self.written += 1;
     }
 
+    /// Counts a new series as idle for weeks, and returns the minute of its last sample.
+    pub(super) fn add_idle(&mut self, id: u32, minute: u16) -> u16 {
+        self.idle.insert(id);
+        minute.wrapping_sub(u16::MAX / 2)
+    }
+
     /// Records that a series is retired `idle_minutes` after its last sample. Call [`Self::finish_retiring`] after the
     /// last series.
     pub(super) fn retire(&mut self, hash: u64, last_sample_minute: u16, idle_minutes: u16) {

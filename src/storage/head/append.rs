@@ -95,7 +95,9 @@ impl Head {
         let Some(window) = window_of(t).filter(|_| t >= tenant.newest.saturating_sub(ooo_limit_ms)) else {
             return Some(Verdict::TooOld);
         };
-        series.last_sample_minute = self.minute;
+        if !self.history.is_appending {
+            series.last_sample_minute = self.minute;
+        }
         // `floats.last_t()` is the time of the series' newest sample, even if that sample is a histogram.
         if t <= series.floats.last_t() {
             // Fast path for a retried request, as long as no newer sample has arrived.
@@ -149,7 +151,9 @@ impl Head {
         let Some(window) = window_of(t).filter(|_| t >= tenant.newest.saturating_sub(ooo_limit_ms)) else {
             return Some(Verdict::TooOld);
         };
-        series.last_sample_minute = self.minute;
+        if !self.history.is_appending {
+            series.last_sample_minute = self.minute;
+        }
         if t <= series.floats.last_t() {
             let newest = series.histograms().filter(|_| t == series.floats.last_t()).and_then(HistogramEncoder::last);
             if let Some(newest) = newest {

@@ -25,6 +25,7 @@ use super::arena::{IdMap, LabelArena, Slab};
 use super::by_labels::{SeriesKey, SeriesLookup};
 use super::ends::SeriesEnds;
 use super::exemplars::ExemplarRing;
+use super::history::History;
 use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
 use super::outbox::Outbox;
@@ -124,6 +125,7 @@ pub struct Head {
     pub(super) scratch: Vec<u32>,
     /// Minute counter, advanced by `count_active`. It may differ between replicas, so no append result depends on it.
     pub(super) minute: u16,
+    pub(super) history: History,
 }
 
 impl Head {
@@ -153,6 +155,7 @@ impl Head {
             flush_ends: Vec::new(),
             scratch: Vec::new(),
             minute: 0,
+            history: History::default(),
         }
     }
 
@@ -246,9 +249,15 @@ impl Head {
         let mut list = std::mem::take(&mut self.scratch);
         self.tenants[tenant.0 as usize].index.add_series(id, canonical, &mut list);
         let at = self.labels.push(&list);
-        self.tenants[tenant.0 as usize].activity.add(hash);
         let mut series = MemSeries::new(id, tenant.0, hash, at, list.len() as u16);
-        series.last_sample_minute = self.minute;
+        let activity = &mut self.tenants[tenant.0 as usize].activity;
+        if self.history.is_appending {
+            series.last_sample_minute = activity.add_idle(id, self.minute);
+            self.history.series += 1;
+        } else {
+            activity.add(hash);
+            series.last_sample_minute = self.minute;
+        }
         let slot = self.slab.insert(series);
         self.scratch = list;
         self.ids.insert(id, slot);
@@ -274,6 +283,11 @@ impl Head {
             series: (tenant.index.all.len() + self.reduced.pairs.series) as usize,
             newest_t: tenant.newest,
         })
+    }
+
+    #[doc(hidden)]
+    pub fn series_count(&self) -> usize {
+        self.series
     }
 
     #[inline]

@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use super::core::Head;
 use super::exemplars::{ExemplarEntry, SeriesExemplars};
 use super::reader::{HeadReader, SERIES_WORK, SharedHead};
-use super::series::MemSeries;
+use super::series::{HeadChunk, MemSeries};
 use super::window::window_of;
 use crate::chunk::{Chunk, ChunkCursor, Error};
 use crate::model::histogram::runs::HistogramRuns;
@@ -67,6 +67,17 @@ impl WindowSeries {
         if cursor.has_runs() { cursor.read_runs(runs) } else { cursor.read_into(others) }
     }
 
+    /// Divides the samples among periods of whole windows. Each part comes with the number of its period, and its times.
+    #[doc(hidden)]
+    pub fn by_period(mut self, period_ms: i64) -> Vec<(i64, TimeRange, Self)> {
+        let period = |chunk: &Chunk| chunk.first_t().div_euclid(period_ms);
+        self.chunks.sort_by_key(Chunk::first_t);
+        Vec::from_iter(self.chunks.chunk_by(|a, b| period(a) == period(b)).map(|chunks| {
+            let range = TimeRange::new(chunks[0].first_t(), chunks.iter().map(Chunk::last_t).fold(i64::MIN, i64::max));
+            (period(&chunks[0]), range, Self { labels: self.labels.clone(), hash: self.hash, chunks: chunks.into() })
+        }))
+    }
+
     pub fn samples(&self) -> usize {
         self.chunks.iter().map(Chunk::len).sum()
     }
@@ -76,40 +87,55 @@ impl WindowSeries {
     }
 }
 
+/// Window numbers with their generations, sorted.
+struct Generations(Vec<(i32, u32)>);
+
+impl Generations {
+    fn of(windows: &[(i64, u32)]) -> Self {
+        let mut all = Vec::from_iter(windows.iter().filter_map(|(start, number)| Some((window_of(*start)?, *number))));
+        all.sort_unstable();
+        Self(all)
+    }
+
+    fn has(&self, window: i32, generation: u32) -> bool {
+        self.0.binary_search(&(window, generation)).is_ok()
+    }
+
+    fn has_chunk(&self, sealed: &HeadChunk) -> bool {
+        window_of(sealed.chunk.first_t()).is_some_and(|window| self.has(window, sealed.generation))
+    }
+}
+
 impl MemSeries {
-    /// Returns the chunks of one generation, encoding open and out-of-order samples. O(chunks).
-    fn chunks_of(&self, window: i32, generation: u32) -> SmallVec<[Chunk; 2]> {
+    /// Returns the chunks of some generations, encoding open and out-of-order samples. O(chunks).
+    fn chunks_of(&self, generations: &Generations) -> SmallVec<[Chunk; 2]> {
         let mut out = SmallVec::new();
-        let in_window = |c: &Chunk| window_of(c.first_t()) == Some(window);
-        out.extend(
-            self.sealed.iter().filter(|c| c.generation == generation && in_window(&c.chunk)).map(|c| c.chunk.clone()),
-        );
-        if self.window == window && self.generation == generation {
+        out.extend(self.sealed.iter().filter(|c| generations.has_chunk(c)).map(|c| c.chunk.clone()));
+        if generations.has(self.window, self.generation) {
             out.extend(self.open_chunk());
         }
         // `ooo` holds the series' buffers of out-of-order samples.
         for buffer in self.extra.iter().flat_map(|e| &e.ooo) {
-            if buffer.window == window && buffer.generation == generation {
+            if generations.has(buffer.window, buffer.generation) {
                 out.extend(buffer.pack());
             }
         }
         out
     }
 
-    /// Seals the open chunk and the out-of-order buffer of one generation.
-    fn seal_generation(&mut self, window: i32, generation: u32) {
-        if self.is_open() && self.window == window && self.generation == generation {
+    /// Seals the open chunk and the out-of-order buffers of some generations.
+    fn seal_generations(&mut self, generations: &Generations) {
+        if self.is_open() && generations.has(self.window, self.generation) {
             self.seal();
         }
-        if let Some(extra) = &mut self.extra {
-            let in_generation = |b: &super::ooo::OooBuffer| b.window == window && b.generation == generation;
-            if let Some(at) = extra.ooo.iter().position(in_generation) {
-                let buffer = extra.ooo.swap_remove(at);
-                for chunk in buffer.pack() {
-                    self.push_sealed(chunk, generation);
-                }
-                self.drop_unused_extra();
+        while let Some(extra) = &mut self.extra
+            && let Some(at) = extra.ooo.iter().position(|buffer| generations.has(buffer.window, buffer.generation))
+        {
+            let buffer = extra.ooo.swap_remove(at);
+            for chunk in buffer.pack() {
+                self.push_sealed(chunk, buffer.generation);
             }
+            self.drop_unused_extra();
         }
     }
 
@@ -131,14 +157,21 @@ impl Head {
     /// Closes the open generation of the window at `window_start` and returns its number, or `None` if none is open.
     /// Later samples for the window open the next generation. O(series).
     pub fn close(&mut self, window_start: i64) -> Option<u32> {
-        let window = window_of(window_start)?;
-        let generation = self.windows.close(window)?;
-        for (_, series) in self.slab.iter_mut() {
+        self.close_all(&[window_start]).pop().map(|(_, generation)| generation)
+    }
+
+    /// Like [`Head::close`], for many windows at the cost of one. Returns the start and generation of each closed one.
+    #[doc(hidden)]
+    pub fn close_all(&mut self, starts: &[i64]) -> Vec<(i64, u32)> {
+        let close = |start: &i64| Some((*start, self.windows.close(window_of(*start)?)?));
+        let closed = Vec::from_iter(starts.iter().filter_map(close));
+        let generations = Generations::of(&closed);
+        for (_, series) in self.slab.iter_mut().take_while(|_| !closed.is_empty()) {
             let before = series.heap_bytes();
-            series.seal_generation(window, generation);
+            series.seal_generations(&generations);
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
         }
-        Some(generation)
+        closed
     }
 
     /// Returns the contents of a generation by tenant. Cheap if it is closed: chunks are shared, labels copied.
@@ -150,18 +183,24 @@ impl Head {
     /// are deleted or flushed meanwhile, and has nothing that is written meanwhile.
     #[doc(hidden)]
     pub fn copy_window(shared: &mut dyn SharedHead, start: i64, generation: u32) -> WindowSnapshot {
+        Self::copy_windows(shared, &[(start, generation)])
+    }
+
+    /// Like [`Head::copy_window`], for many windows. The copy is named after the first.
+    #[doc(hidden)]
+    pub fn copy_windows(shared: &mut dyn SharedHead, windows: &[(i64, u32)]) -> WindowSnapshot {
+        let (start, generation) = windows.first().copied().unwrap_or_default();
         let mut out = WindowSnapshot { start, generation, tenants: Vec::new() };
-        let (head, Some(window)) = (shared.head(), window_of(start)) else { return out };
+        let (head, generations) = (shared.head(), &Generations::of(windows));
         let ids = Vec::from_iter(head.tenants.iter().map(|tenant| tenant.index.all.clone()));
         out.tenants.extend(head.tenants.iter().map(|tenant| TenantWindow {
             tenant: tenant.id.clone(),
             series: Vec::new(),
-            exemplars:
-                head.exemplars_where(tenant, TimeRange::all(), |e| head.is_flushed_with(e, (window, generation))),
+            exemplars: head.exemplars_where(tenant, TimeRange::all(), |e| head.is_flushed_with(e, generations)),
         }));
         for (part, ids) in out.tenants.iter_mut().zip(&ids) {
             let Ok(()) = HeadReader::new(shared, &part.tenant).for_each_series(ids, |head, _, series| {
-                let chunks = series.chunks_of(window, generation);
+                let chunks = series.chunks_of(generations);
                 if !chunks.is_empty() {
                     part.series.push(WindowSeries { labels: head.labels_of(series), hash: series.hash, chunks });
                 }
@@ -173,20 +212,17 @@ impl Head {
         out
     }
 
-    /// Whether the flush of a window and generation writes an exemplar.
-    fn is_flushed_with(&self, entry: &ExemplarEntry, flushed: (i32, u32)) -> bool {
+    /// Whether the flush of some generations writes an exemplar.
+    fn is_flushed_with(&self, entry: &ExemplarEntry, flushed: &Generations) -> bool {
         let (window, generation) = entry.carrier();
-        if (window, generation) == flushed || !self.windows.was_opened(window, generation) {
+        if flushed.has(window, generation) || !self.windows.was_opened(window, generation) {
             return true;
         }
         // Unless they are carried, the exemplars of a retired series are dropped, and cannot wait for a later flush.
         let is_retired = |series: &MemSeries| {
             !series.is_open()
                 && series.extra.as_ref().is_none_or(|extra| extra.ooo.is_empty())
-                && series
-                    .sealed
-                    .iter()
-                    .all(|c| (window_of(c.chunk.first_t()), c.generation) == (Some(flushed.0), flushed.1))
+                && series.sealed.iter().all(|c| flushed.has_chunk(c))
         };
         !self.carries_exemplars
             && self.windows.contains(window, generation)
@@ -196,20 +232,28 @@ impl Head {
     /// Drops a closed generation and retires all empty series. Returns `false` if there is no such closed generation.
     /// O(series).
     pub fn mark_flushed(&mut self, window_start: i64, generation: u32) -> bool {
-        let Some(window) = window_of(window_start) else { return false };
-        if !self.windows.remove(window, generation) {
+        self.mark_all_flushed(&[(window_start, generation)])
+    }
+
+    /// Like [`Head::mark_flushed`], for many windows at the cost of one.
+    #[doc(hidden)]
+    pub fn mark_all_flushed(&mut self, windows: &[(i64, u32)]) -> bool {
+        let mut generations = Generations::of(windows);
+        generations.0.retain(|(window, generation)| self.windows.remove(*window, *generation));
+        if generations.0.is_empty() {
             return false;
         }
         let mut empty_slots = Vec::new();
         for (slot, series) in self.slab.iter_mut() {
             let before = series.heap_bytes();
-            series.sealed.retain(|c| c.generation != generation || window_of(c.chunk.first_t()) != Some(window));
+            series.sealed.retain(|c| !generations.has_chunk(c));
             series.sealed.shrink_to_fit();
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
             if series.is_empty() {
                 empty_slots.push(slot);
             }
         }
+        self.history.series = self.history.series.saturating_sub(empty_slots.len() as u64);
         self.retire(&empty_slots);
         true
     }

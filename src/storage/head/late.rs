@@ -19,7 +19,7 @@ use super::ooo::{OooBuffer, OooSample, OooValue};
 use super::series::MemSeries;
 use super::window::{HeadWindows, window_of};
 use crate::chunk::HistogramEncoder;
-use crate::model::{Columns, SeriesId};
+use crate::model::{Columns, SeriesId, TimeRange};
 
 /// Samples that are deferred to the end of their entry.
 #[derive(Debug, Default)]
@@ -121,7 +121,10 @@ impl MemSeries {
         let open_first_t = self.floats.first_t().filter(|_| !self.floats.is_empty());
         let open_first_t = open_first_t.or_else(|| self.histograms().and_then(HistogramEncoder::first_t));
         let open = open_first_t.filter(|from| *from <= newest).and_then(|_| self.open_chunk());
-        for chunk in open.iter().chain(self.sealed.iter().map(|sealed| &sealed.chunk)) {
+        // History can have a chunk and a buffer in each of hundreds of windows.
+        let range = TimeRange::new(samples.first().map_or(i64::MAX, |late| late.sample.t), newest);
+        let chunks = open.iter().chain(self.sealed.iter().map(|sealed| &sealed.chunk));
+        for chunk in chunks.filter(|chunk| chunk.first_t() <= range.end && range.start <= chunk.last_t()) {
             let from = samples.partition_point(|late| late.sample.t < chunk.first_t());
             let to = samples.partition_point(|late| late.sample.t <= chunk.last_t());
             let in_chunk = &mut samples[from..to.max(from)];
@@ -140,7 +143,10 @@ impl MemSeries {
                 }
             }
         }
-        for buffer in self.extra.iter().flat_map(|extra| &extra.ooo) {
+        let windows = window_of(range.start)..=window_of(range.end).or(Some(i32::MAX));
+        let buffers = self.extra.iter().flat_map(|extra| &extra.ooo);
+        for buffer in buffers.filter(|buffer| windows.contains(&Some(buffer.window)) && buffer.range().overlaps(&range))
+        {
             for late in samples.iter_mut() {
                 if let Some(stored) = buffer.value_at(late.sample.t) {
                     late.verdict = duplicate_verdict(stored, &late.sample.value);

@@ -41,6 +41,7 @@ mod ends;
 mod exemplars;
 mod fields;
 mod flush;
+mod history;
 mod index;
 mod label_lookup;
 mod late;

@@ -2,7 +2,8 @@
 //! ones. Each node has its own setting, so only the log tells which windows are in use.
 //!
 //! *Invariants:* a watermark depends only on the log from its `since` on, so replicas with the same `since` have the
-//! same watermark. It affects no append and is not in snapshots: a restored head has none until the next write.
+//! same watermark. It affects no append and is not in snapshots: a restored head promises nothing until the next
+//! write. Readers cache the times of history whatever `t` is, so history always changes `since`.
 //!
 //! *Not here:* what is cached (`query::settled`), rejecting late samples (`append`).
 
@@ -11,6 +12,9 @@ use crate::model::TenantId;
 
 /// The index of a log entry, and the position of a section in it.
 type LogPosition = (u64, u64);
+
+/// The index of a `since` that names a restored state.
+const RESTORED: u64 = u64::MAX;
 
 /// While `since` is unchanged, `t` never falls and the head accepts no sample before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,8 +46,17 @@ impl Head {
     pub fn advance_watermark(&mut self, tenant: &TenantId, ooo_limit_ms: i64, position: LogPosition) {
         let Some(tenant) = self.tenant(tenant).map(|at| &mut self.tenants[at.0 as usize]) else { return };
         let t = tenant.newest.saturating_sub(ooo_limit_ms);
+        tenant.watermark.take_if(|mark| self.history.is_appending || mark.since.0 == RESTORED);
         let mark = tenant.watermark.get_or_insert(Watermark { t, since: position });
         mark.t = mark.t.max(t);
+    }
+
+    /// Tells this restored state from one with other history. A new sample changes the count of samples, until a flush
+    /// changes the `last_flush`.
+    #[doc(hidden)]
+    pub fn mark_restored(&mut self, last_flush: u64) {
+        let since = (RESTORED, last_flush << 40 ^ self.stats().samples);
+        self.tenants.iter_mut().for_each(|tenant| tenant.watermark = Some(Watermark { t: i64::MIN, since }));
     }
 }
 

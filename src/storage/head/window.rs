@@ -14,7 +14,7 @@ use crate::model::time::WINDOW_MS;
 /// Maximum number of window generations in a head. A request may contain any timestamps and each window costs a block,
 /// so without a limit a shard could spend all its time flushing. Old windows are flushed soon, which frees capacity.
 /// The limit is doubled for a window newer than all others, so that a backfill cannot block live samples.
-const MAX_WINDOWS: usize = 1024;
+pub(super) const MAX_WINDOWS: usize = 1024;
 
 /// State of a window generation. Flushed generations are no longer listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

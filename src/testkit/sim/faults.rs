@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Planted;
 use super::bucket::NORMAL_LATENCY_US;
 use super::invariants;
 use super::network::{HEALTHY_LINKS, LinkQuality};
@@ -20,6 +19,7 @@ use crate::meta::META;
 use crate::raft::GroupId;
 
 const HOUR_MS: i64 = 3_600_000;
+const MAX_BLACKOUTS: u64 = 3;
 
 /// Injects faults until `duration` has elapsed.
 pub(super) async fn run(world: &Arc<World>, duration: Duration) {
@@ -72,9 +72,7 @@ fn inject_one(world: &Arc<World>) {
             let leader = world.group_leader(group(world)).map(|(id, _)| id);
             leader.into_iter().for_each(|id| crash(world, id, true, downtime, "leader lost power"));
         }
-        // Fault 5 is a cluster-wide power loss. Two times in three, heal instead, unless the `AckBeforeSync` bug is
-        // planted: no other fault exposes that bug.
-        5 if world.rng.below(3) > 0 && !world.planted(Planted::AckBeforeSync) => heal(world),
+        5 if world.rng.below(3) > 0 => heal(world),
         5 => (1..=NODES).for_each(|id| crash(world, id, true, world.random_duration(downtime), "all lost power")),
         6 => {
             let id = node(world);
@@ -116,6 +114,16 @@ pub(super) fn maybe_crash(world: &Arc<World>, node: u64, weight: u64, reason: &'
     if !world.is_healed() && world.rng.below(1000) < weight * world.crash_rate {
         let downtime = world.random_duration(Duration::from_millis(500));
         crash(world, node, true, downtime, reason);
+    }
+}
+
+/// May cut the power of all nodes at the moment of an acknowledgement, when only its sync protects a sample. That
+/// happens a few times in every second seed, so that the others make more progress.
+pub(super) fn maybe_black_out(world: &Arc<World>) {
+    const REASON: &str = "all lost power after an acknowledgement";
+    let is_due = world.options.seed % 2 == 1 && !world.is_healed() && world.counted(REASON) < MAX_BLACKOUTS * NODES;
+    if is_due && world.rng.below(1 + world.options.seconds) == 0 {
+        (1..=NODES).for_each(|id| crash(world, id, true, world.random_duration(Duration::from_millis(300)), REASON));
     }
 }
 

@@ -47,6 +47,7 @@ pub mod memory_tests;
 mod network;
 mod node;
 mod operator;
+mod pairs;
 mod planted;
 mod rules;
 pub mod scale_tests;
@@ -261,6 +262,9 @@ pub async fn run(options: Options) -> SimOutcome {
     tasks.push(tokio::spawn(operator::reshard(world.clone())));
     tasks.push(tokio::spawn(faults::idle_periods(world.clone())));
     tasks.extend(rules::clients(&world));
+    if world.compares_clocks && options.planted.is_none() {
+        tasks.push(tokio::spawn(pairs::run(world.clone())));
+    }
     if world.has_expiring_client {
         tasks.push(tokio::spawn(expiring::run(world.clone())));
     }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::world::{NODES, REPLICAS, World};
+use super::{pairs, workload};
 use crate::env::{Rng, SeededRng};
+use crate::meta::amendment::epoch_entry;
 use crate::meta::placement::place_epoch;
 use crate::meta::{Command, MetaReply};
 use crate::model::{Epoch, NodeId};
@@ -47,20 +49,20 @@ async fn move_replica(world: &World, group: GroupId) {
     }
 }
 
-/// Starts new epochs until the fault phase ends, in a quarter of the seeds.
+/// Starts new epochs until the fault phase ends, in half of the seeds.
 pub(super) async fn reshard(world: Arc<World>) {
     let rng = SeededRng::new(world.options.seed ^ 0xE70C);
-    let reshards = rng.below(4) == 0;
+    let reshards = rng.below(2) == 0;
     while reshards && !world.is_healed() {
-        tokio::time::sleep(Duration::from_millis(500 + rng.below(20_000))).await;
+        tokio::time::sleep(Duration::from_millis(500 + rng.below(1000 * world.options.seconds.clamp(1, 20)))).await;
         let Some(process) = world.process(1 + rng.below(NODES)) else { continue };
         let state = process.meta.views.current();
         let epoch = Epoch(state.shard_map.epoch.0 + 1);
-        let shards = place_epoch(&state, epoch, 1 + rng.below(3) as u32, &|_| true, &mut || ReplicaId(rng.next_u64()));
+        let shards = place_epoch(&state, epoch, 1 + rng.below(4) as u32, &|_| true, &mut || ReplicaId(rng.next_u64()));
         let n = shards.len();
-        // Even epochs spread no tenant (an empty set), so each lives in its home shard. Odd epochs spread all (`None`).
-        let spread = epoch.0.is_multiple_of(2).then(Default::default);
-        let proposal = process.meta.propose(Command::Reshard { epoch, shards, spread });
+        let tenants = state.tables.keys().cloned().chain([workload::tenant(), pairs::tenant()]);
+        let widths = tenants.map(|tenant| (tenant, 1 + rng.below(n as u64) as u32)).collect();
+        let proposal = process.meta.propose_encoded(epoch_entry(epoch, shards, (rng.below(4) > 0).then_some(widths)));
         if let Ok(Ok(MetaReply::Done)) = tokio::time::timeout(PROPOSE_TIMEOUT, proposal).await {
             world.trace.event(|| format!("epoch {epoch} begins with {n} shards"));
             world.count("epoch begun");

@@ -73,6 +73,7 @@ async fn write(world: Arc<World>, client: u64) {
                     world.last_acked.lock().insert((client, node), Instant::now());
                     world.trace.record(&[client, t as u64, node]);
                     faults::maybe_crash(&world, node, 1, "after an acknowledgement");
+                    faults::maybe_black_out(&world);
                     break;
                 }
                 Attempt::Rejected => break,

@@ -23,6 +23,7 @@ use super::invariants::{
 };
 use super::network::{HEALTHY_LINKS, LinkQuality, Network};
 use super::node::{SimNode, SimProcess, StartMore};
+use super::pairs;
 use super::rules::{self, SimAlertmanagers};
 use super::trace::Trace;
 use super::workload::{OUT_OF_ORDER, dir, tenant};
@@ -143,6 +144,7 @@ fn config(seed: u64, compares_clocks: bool, has_expiring_client: bool) -> Config
     }
     let limited = Limits { max_global_series_per_user: SERIES_LIMIT, ..config.limits.clone() };
     config.overrides.insert(limited_tenant(), limited);
+    config.overrides.insert(pairs::tenant(), Limits { accept_ha_samples: true, ..config.limits.clone() });
     let expiring = has_expiring_client.then(|| expiring::limits(&config.limits)).flatten();
     config.overrides.extend(expiring);
     config
@@ -287,6 +289,10 @@ impl World {
     /// Increments the counter for an event.
     pub(super) fn count(&self, event: &'static str) {
         *self.faults.lock().entry(event).or_default() += 1;
+    }
+
+    pub(super) fn counted(&self, event: &str) -> u64 {
+        self.faults.lock().get(event).copied().unwrap_or(0)
     }
 
     pub(super) fn count_read(&self) {

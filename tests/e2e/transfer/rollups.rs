@@ -83,6 +83,7 @@ async fn an_export_skips_to_the_next_day_with_selected_samples() {
     let (dir, old, now) = (tempfile::tempdir().unwrap(), origin() - 900 * DAY, crate::support::now_ms());
     let node = start(dir.path()).await;
     write(&node.api, [old].into_iter(), false).await;
+    node.api.flush().await;
     write(&node.api, [now].into_iter(), true).await;
     for (metric, start, expected) in
         [("float", 0, Some(old)), ("float_histogram", 0, Some(now)), ("float", now + DAY, None)]

@@ -73,6 +73,8 @@ pub(crate) fn draw_settings(dice: &Dice, home: &Path, archive_interval_ms: i64) 
         json!({"retention": "2y", "retention_rules": [{"match": "r", "keep": "35d", "keep_1h": "2y"}]}),
     ]);
     settings["limits"]["out_of_order_time_window"] = "1y".into();
+    settings["limits"]["accept_ha_samples"] = true.into();
+    settings["small_tenant_series"] = dice.among(&[0, 1, 1, 10_000]).into();
     settings
 }
 

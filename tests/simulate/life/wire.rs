@@ -81,6 +81,22 @@ pub(crate) fn write(tenant: &str, values: &Values) -> Request<Bytes> {
     post("POST /api/v1/write", tenant, &WriteRequest { timeseries: all.into_values().collect(), metadata })
 }
 
+/// Writes one sample to each of `count` series, which differ in the label `i`.
+pub(crate) fn write_series(
+    tenant: &str,
+    labels: &[(&str, &str)],
+    count: i64,
+    (timestamp, value): (i64, f64),
+) -> Request<Bytes> {
+    let labels = |i| labels.iter().map(|(name, value)| label(name, value)).chain([label("i", &i)]).collect();
+    let series = |i| TimeSeries { labels: labels(i), samples: vec![Sample { value, timestamp }], ..Default::default() };
+    post(
+        "POST /api/v1/write",
+        tenant,
+        &WriteRequest { timeseries: (0..count).map(series).collect(), metadata: Vec::new() },
+    )
+}
+
 /// Asks for all raw samples.
 pub(crate) fn read(tenant: &str, end_timestamp_ms: i64) -> Request<Bytes> {
     let matchers = vec![LabelMatcher { r#type: Type::Re.into(), name: "__name__".into(), value: "h|m|n|w".into() }];

@@ -26,6 +26,9 @@ use super::shard_outages::ShardOutages;
 use super::state::Pulse;
 use crate::config::Role;
 use crate::env::clock::until_next;
+pub(in crate::alerting) use crate::env::durations::ALONE_AFTER;
+use crate::env::durations::{EVICTION_TIMEOUT, OUTAGE_THRESHOLD, PULSE_INTERVAL};
+pub use crate::env::durations::{PULSE_VALIDITY, STRANDED_AFTER};
 use crate::env::work::{SpawnBoxed, reap};
 use crate::env::{CLOCK_TOLERANCE_MS, Clock};
 use crate::ingest::Shards;
@@ -35,20 +38,9 @@ use crate::model::{NodeId, TenantId};
 use crate::raft::GroupId;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
-const PULSE_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that sends no pulse for this long loses its groups.
-const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// A shard that has no leader for this long counts as an outage: it accepts no samples and senders are backing off.
-const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
 /// Rules may wait about this long for senders after an outage. Shards that are available for less are *flapping*.
 const STEADY_MS: i64 = 15_000;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long after its proposal a committed pulse counts as proof that this node is not partitioned.
-pub const PULSE_VALIDITY: Duration = Duration::from_secs(2);
-/// A node is stranded after this long without contact, if most voters have been silent for as long.
-pub const STRANDED_AFTER: Duration = Duration::from_secs(3);
-/// A node without a majority notifies by itself after this time, which is longer than any election.
-pub(in crate::alerting) const ALONE_AFTER: Duration = Duration::from_secs(15);
 
 /// Waits for the next multiple of [`TICK_INTERVAL`] in cluster time, so that ticks coincide with group evaluations.
 pub(in crate::alerting) async fn next_tick(clock: &dyn Clock) {
@@ -309,7 +301,10 @@ impl Liveness {
         if !self.has_role {
             self.stand_in_if_needed(|node| pulses.contains_key(&node), now, task);
         }
-        let is_due = task.last_pulse_at.is_none_or(|at| now.saturating_sub(at) + TICK_INTERVAL / 2 >= PULSE_INTERVAL);
+        // All nodes pulse at the same tick, so that their entries share messages.
+        let is_common_tick = until_next(PULSE_INTERVAL, &*self.clock) > PULSE_INTERVAL - TICK_INTERVAL;
+        let interval = if is_common_tick { TICK_INTERVAL } else { PULSE_INTERVAL };
+        let is_due = task.last_pulse_at.is_none_or(|at| now.saturating_sub(at) + TICK_INTERVAL / 2 >= interval);
         if is_due && !self.is_covering() {
             task.last_pulse_at = Some(now);
             if self.is_ruler() {

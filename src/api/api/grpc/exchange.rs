@@ -111,7 +111,7 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
         Some(RequestPayload::Recovery(request)) => recovery(roles, request).boxed().await,
         Some(RequestPayload::Queries(request)) => queries(&roles, &request),
         Some(RequestPayload::Arrivals(request)) => arrivals(&roles, &request),
-        Some(RequestPayload::Flush(FlushRequest {})) => flush(roles).boxed().await,
+        Some(RequestPayload::Flush(request)) => flush(roles, request).boxed().await,
         Some(RequestPayload::ApplyDeletes(request)) => match roles.get() {
             Some(roles) => match roles.deleter.apply(request).boxed().await {
                 Ok(reply) => ResponsePayload::ApplyDeletes(reply),
@@ -140,10 +140,14 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
 }
 
 /// Flushes in a separate task, so that a caller's disconnect cannot interrupt the flush between steps.
-async fn flush(roles: Arc<OnceLock<Roles>>) -> ResponsePayload {
+async fn flush(roles: Arc<OnceLock<Roles>>, request: FlushRequest) -> ResponsePayload {
     let task = spawn(async move {
         let roles = roles.get().ok_or_else(|| "this node is still starting".to_owned())?;
-        roles.ingest.flush_now().await.map_err(|e| e.to_string())
+        let flushed = match request.is_history_only {
+            true => roles.ingest.flusher.flush_history().await.map(|()| Vec::new()),
+            false => roles.ingest.flush_now().await,
+        };
+        flushed.map_err(|e| e.to_string())
     });
     match task.await.unwrap_or_else(|e| Err(format!("flush failed: {e}"))) {
         Ok(groups) => ResponsePayload::Flush(FlushReply { groups: groups.into_iter().map(|group| group.0).collect() }),

@@ -26,7 +26,7 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::meta;
-use crate::peers::{Lane, Peers, in_bursts};
+use crate::peers::Peers;
 use crate::proto::v1::peer_server::{self, PeerServer};
 use crate::proto::v1::{
     EvaluateReply, EvaluateRequest, ExchangeRequest, ExchangeResponse, InstallSnapshotRequest, JoinReply, JoinRequest,
@@ -84,9 +84,8 @@ impl peer_server::Peer for PeerService {
         request: Request<Streaming<ExchangeRequest>>,
     ) -> Result<Response<ReplyStream<ExchangeResponse>>, Status> {
         self.meta.peers.check(request.metadata())?;
-        let lane = Lane::of_headers(request.metadata().as_ref());
         let responses = exchange::serve(self.host.clone(), self.roles.clone(), request.into_inner());
-        Ok(Response::new(Box::pin(in_bursts(responses, lane))))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn install_snapshot(

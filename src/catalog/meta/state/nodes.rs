@@ -334,6 +334,7 @@ impl State {
     fn retire(&mut self, epoch: Epoch) {
         self.epochs.retain(|map| map.epoch != epoch);
         self.spread.remove(&epoch);
+        self.widths.remove(&epoch);
         let is_kept = |group: &GroupId| shard_of_group(*group).is_none_or(|(group_epoch, _)| group_epoch != epoch);
         self.groups.retain(|group, _| is_kept(group));
         self.changed_at.retain(|group, _| is_kept(group));
@@ -382,7 +383,7 @@ impl State {
             "BUG: the shard map is not the newest epoch"
         );
         assert!(
-            self.spread.keys().all(|e| self.epochs.iter().any(|map| map.epoch == *e)),
+            self.spread.keys().chain(self.widths.keys()).all(|e| self.epochs.iter().any(|map| map.epoch == *e)),
             "BUG: a retired epoch's tenants"
         );
         assert!(self.nodes.keys().all(|node| node.0 < self.next_node), "BUG: a node id is not below `next_node`");

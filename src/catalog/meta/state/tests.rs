@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::meta::amendment::{Amendment, epoch_entry};
 use crate::meta::command::RestoredTable;
 use crate::model::{Epoch, NodeId};
 use crate::raft::ReplicaId;
@@ -330,4 +331,21 @@ proptest! {
             prop_assert_eq!(table_versions, (0..table.version.map_or(0, |v| v + 1)).collect::<Vec<_>>());
         }
     }
+}
+
+#[test]
+fn widths_survive_their_entry_and_a_snapshot_and_go_with_their_epoch() {
+    let mut state = initialised_state();
+    let alone = |n: u64| Placement::single(ReplicaId(70 + n), NodeId(1));
+    let widths = [("a", 1), ("b", 2), ("c", 9)].map(|(name, width)| (tenant(name), width));
+    let entry = epoch_entry(Epoch(2), (0..4).map(alone).collect(), Some(widths.into()));
+    assert!(Command::decode(&entry).is_err(), "two commands have one kind");
+    assert_eq!(Amendment::decode(&entry).unwrap().apply(&mut state), MetaReply::Done);
+    let mut state = crate::meta::snapshot::decode(crate::meta::snapshot::encode(&state).into()).unwrap();
+    assert_eq!(["a", "b", "c", "d"].map(|name| state.tenant_map(state.shard_map, &tenant(name)).width()), [1, 2, 4, 1]);
+    assert_eq!(state.apply(Command::decode(&epoch_entry(Epoch(3), vec![alone(9)], None)).unwrap()), MetaReply::Done);
+    (0..4).for_each(|shard| {
+        drop(state.apply(Command::Emptied(GroupId::of_shard(Epoch(2), crate::model::ShardId(shard)))))
+    });
+    assert!(state.widths.is_empty());
 }

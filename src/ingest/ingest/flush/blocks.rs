@@ -1,5 +1,6 @@
 //! Builds the blocks of a closed window, one per tenant, with their catalog entries. Exemplars outside the window get
-//! a block for each day, because a block must stay within its period.
+//! a block for each day, because a block must stay within its period. Windows of history that were closed together
+//! get a block for each period.
 //!
 //! *Invariants:* a block's name ends with a hash of its bytes, so a repeated or delayed upload only overwrites
 //! identical files. The same window can produce different bytes, because exemplars may be evicted while it waits.
@@ -60,19 +61,76 @@ pub fn build_as(
     window: ClosedWindow,
     modified_ms: i64,
 ) -> Result<Vec<FlushBlock>, IngestError> {
-    let mut blocks = Vec::with_capacity(snapshot.tenants.len());
-    for part in snapshot.tenants {
-        let (inside, outside) = split_exemplars(&part.tenant, part.exemplars, window.start);
-        let mut flushed = FlushBlock { tenant: part.tenant, files: Vec::new(), samples: 0 };
-        let outside = outside.into_iter().map(|(start, exemplars)| (start, &[][..], exemplars));
-        for (start, series, exemplars) in std::iter::once((window.start, &part.series[..], inside)).chain(outside) {
-            let name = if start == window.start {
-                name.clone()
-            } else {
-                BlockName::of_flush(epoch, shard, start, window.sequence)
+    let flush = Flush { version, deletes, name, shard, epoch, window, modified_ms };
+    snapshot.tenants.into_iter().map(|part| flush.of_window(part)).collect()
+}
+
+/// What the blocks of one flush have in common.
+pub(super) struct Flush {
+    pub version: Version,
+    pub deletes: BTreeMap<String, AppliedDelete>,
+    /// Of the block that begins with `window`.
+    pub name: BlockName,
+    pub shard: ShardId,
+    pub epoch: Epoch,
+    /// The first of the flush.
+    pub window: ClosedWindow,
+    pub modified_ms: i64,
+}
+
+/// The contents of one block.
+#[derive(Default)]
+struct Contents {
+    start: i64,
+    /// Set if it may span several windows.
+    span_ms: Option<i64>,
+    series: Vec<WindowSeries>,
+    exemplars: Exemplars,
+}
+
+impl Flush {
+    pub(super) fn of_window(&self, part: TenantWindow) -> Result<FlushBlock, IngestError> {
+        let (exemplars, outside) = split_exemplars(&part.tenant, part.exemplars, self.window.start);
+        let inside = Contents { start: self.window.start, span_ms: None, series: part.series, exemplars };
+        self.encode(part.tenant, vec![inside], outside)
+    }
+
+    pub(super) fn of_history(&self, part: TenantWindow, period_ms: i64) -> Result<FlushBlock, IngestError> {
+        let mut periods = BTreeMap::<i64, (TimeRange, Vec<WindowSeries>)>::new();
+        for (period, range, series) in part.series.into_iter().flat_map(|series| series.by_period(period_ms)) {
+            let (all, members) = periods.entry(period).or_insert((range, Vec::new()));
+            *all = TimeRange::new(all.start.min(range.start), all.end.max(range.end));
+            members.push(series);
+        }
+        let contents = periods.into_values().map(|(range, series)| {
+            let start = window_start(range.start);
+            Contents { start, span_ms: Some(range.end - start + 1), series, ..Contents::default() }
+        });
+        // No window starts there, so all exemplars are outside.
+        let (_, outside) = split_exemplars(&part.tenant, part.exemplars, i64::MAX);
+        self.encode(part.tenant, contents.collect(), outside)
+    }
+
+    fn encode(
+        &self,
+        tenant: TenantId,
+        mut blocks: Vec<Contents>,
+        outside: Vec<(i64, Exemplars)>,
+    ) -> Result<FlushBlock, IngestError> {
+        let Self { shard, epoch, window, .. } = *self;
+        blocks.extend(outside.into_iter().map(|(start, exemplars)| Contents {
+            start,
+            exemplars,
+            ..Contents::default()
+        }));
+        let mut flushed = FlushBlock { tenant, files: Vec::new(), samples: 0 };
+        for Contents { start, span_ms, series, exemplars } in blocks {
+            let name = match start == window.start {
+                true => self.name.clone(),
+                false => BlockName::of_flush(epoch, shard, start, window.sequence),
             };
-            let options = WriterOptions::flush(name).for_tenant(&flushed.tenant);
-            let block = encode_block(options, version, series, exemplars)?;
+            let options = span_ms.into_iter().fold(WriterOptions::flush(name), WriterOptions::spanning);
+            let block = encode_block(options.for_tenant(&flushed.tenant), self.version, &series, exemplars)?;
             let tags = BlockTags {
                 range: TimeRange::new(block.min_ts, block.max_ts),
                 shard: Some(shard),
@@ -81,16 +139,15 @@ pub fn build_as(
                 generation: window.generation,
                 sequence: window.sequence,
                 samples: block.samples,
-                deletes_applied: deletes.get(flushed.tenant.as_str()).map_or(0, |applied| applied.version),
+                deletes_applied: self.deletes.get(flushed.tenant.as_str()).map_or(0, |applied| applied.version),
                 is_rolled_up: block.samples == 0,
                 expiry_mark: None,
             };
             flushed.samples += block.samples;
-            flushed.files.extend(files_of(block, &tags, modified_ms)?);
+            flushed.files.extend(files_of(block, &tags, self.modified_ms)?);
         }
-        blocks.push(flushed);
+        Ok(flushed)
     }
-    Ok(blocks)
 }
 
 /// Like [`build_as`], for one tenant and blocks that no shard commits.

@@ -1,7 +1,7 @@
 //! Flushes windows from the heads to the tenants' tables.
 //!
 //! *Terms:*
-//! - *sequence*: the number a shard assigns to a window generation when it closes it.
+//! - *sequence*: the number a shard assigns to a window generation when it closes it, or to all windows of history.
 //! - *due*: a window is due by age once `FlushOptions::out_of_order_ms` has passed since its end.
 //! - *late window*: an open window that has been due for `FlushOptions::late_interval` or longer, usually because it
 //!   received its samples late.
@@ -33,16 +33,18 @@ use futures::future::join_all;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::sync::{Mutex, Notify};
 
-use super::blocks::{FlushBlock, build_as};
+use super::blocks::{Flush, FlushBlock};
+use super::history::period_ms;
 use super::lanes::{Lanes, flush_bytes};
 use super::pressure::{HeadMemory, largest_windows};
 use super::trash;
 use crate::block::Version;
+use crate::config::LiveConfig;
 use crate::env::{Clock, LongLock, crash, rng, work};
-use crate::head::{Head, WindowState};
+use crate::head::{Head, TenantWindow, WindowState};
 use crate::ingest::IngestError;
 use crate::ingest::metrics::Metrics;
-use crate::ingest::shard::entry::{close_entry, flushed_entry, seal_entry};
+use crate::ingest::shard::entry::{flushed_entry, seal_entry};
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::{ClosedWindow, LockedShard};
 use crate::ingest::shard::registry::Shards;
@@ -65,12 +67,6 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Above this many windows in a head, every pass closes late windows, to stay clear of the head's window limit.
 const MANY_WINDOWS: usize = 256;
-
-/// A close locks its shard while it visits every series. Without a rest after it, a write would follow the closes from
-/// shard to shard, and wait for them all. The rest is twice as long as the close, so it grows on a busy node.
-const MAX_REST: Duration = Duration::from_secs(1);
-/// The close of a smaller shard takes mostly the time of its replication.
-const MIN_SERIES_TO_REST: usize = 2000;
 
 /// How often to check whether the log has been synced.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -133,6 +129,8 @@ pub struct Flusher {
     pub pass: Mutex<LastCloseTimes>,
     /// Triggers a pass before the next scheduled one.
     pub trigger: Notify,
+    #[doc(hidden)]
+    pub config: LiveConfig,
 }
 
 impl Flusher {
@@ -168,8 +166,9 @@ impl Flusher {
             last.under_pressure = Some(monotonic);
         }
         let has_many_windows = |shard: &Arc<Shard>| shard.state.lock_read().head.windows().len() > MANY_WINDOWS;
-        let closes_late =
-            has_elapsed(last.late, self.options.late_interval) || self.shards.all().iter().any(has_many_windows);
+        let closes_late = has_elapsed(last.late, self.options.late_interval)
+            || self.is_history_due()
+            || self.shards.all().iter().any(has_many_windows);
         if closes_late {
             last.late = Some(monotonic);
         }
@@ -217,7 +216,7 @@ impl Flusher {
     }
 
     /// Whether the shard's epoch has been superseded.
-    fn has_epoch_ended(&self, shard: &Shard) -> bool {
+    pub(super) fn has_epoch_ended(&self, shard: &Shard) -> bool {
         let newest = self.views.current().shard_map.epoch;
         shard_of_group(shard.group.id()).is_some_and(|(epoch, _)| epoch < newest)
     }
@@ -267,25 +266,8 @@ impl Flusher {
         Ok(closed.iter().map(|shard| shard.group.id()).collect())
     }
 
-    async fn close(&self, shard: &Shard, starts: &[i64]) -> Result<(), IngestError> {
-        for start in starts {
-            let level = self.views.current().protocol_level();
-            if let Some(entry) = shard.upgrade_entry(level) {
-                shard.propose_flush_step(entry).await?;
-            }
-            let started_at = self.clock.monotonic();
-            shard.propose_flush_step(close_entry(*start)).await?;
-            crash::point("flush-closed");
-            let series = shard.state.lock_read().head.stats().series;
-            if series >= MIN_SERIES_TO_REST {
-                tokio::time::sleep(MAX_REST.min(self.clock.monotonic().saturating_sub(started_at) * 2)).await;
-            }
-        }
-        Ok(())
-    }
-
     /// Flushes all closed windows and the trash. A failing shard does not block the others. Returns the first error.
-    async fn flush_closed(&self) -> Result<(), IngestError> {
+    pub(super) async fn flush_closed(&self) -> Result<(), IngestError> {
         // A simulation has one thread, but its flushes should overlap too.
         let cores = if rng::is_seeded() { 2 } else { work::cores() };
         let (shards, lanes, mut flushes) = (Vec::clone(&self.shards.all()), Lanes::new(cores), Vec::new());
@@ -312,8 +294,8 @@ impl Flusher {
             return Ok(());
         }
         let closed = shard.state.lock_read().ledger.closed.clone();
-        for window in closed {
-            self.flush_window(shard, window).await?;
+        for windows in closed.chunk_by(|a, b| a.sequence == b.sequence) {
+            self.flush_windows(shard, windows).await?;
         }
         trash::save(shard, &self.bucket, &self.views).await
     }
@@ -324,7 +306,9 @@ impl Flusher {
         protocol::block_version(self.views.current().protocol_level())
     }
 
-    async fn flush_window(&self, shard: &Arc<Shard>, window: ClosedWindow) -> Result<(), IngestError> {
+    /// Flushes the windows of one sequence number.
+    async fn flush_windows(&self, shard: &Arc<Shard>, windows: &[ClosedWindow]) -> Result<(), IngestError> {
+        let window = windows[0];
         if let Some(tables) = self.committed_versions(shard, window.sequence).await? {
             return self.propose_flushed(shard, window, &tables).await;
         }
@@ -336,17 +320,23 @@ impl Flusher {
         }
         let upload_start_ms = self.clock.now_ms();
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, window.sequence);
-        let state = Arc::clone(&shard.state);
+        let (state, is_history) = (Arc::clone(&shard.state), windows.len() > 1);
+        let windows = Vec::from_iter(windows.iter().map(|window| (window.start, window.generation)));
         let copy = work::offload(async move {
             let mut locked = LockedShard(state.lock_read());
             // Readers of the block apply the deletes that arrive during the copy.
             let deletes = locked.0.ledger.deletes.clone();
-            (Head::copy_window(&mut locked, window.start, window.generation), deletes)
+            (Head::copy_windows(&mut locked, &windows), deletes)
         });
-        let snapshot = copy.await.map_err(|_| IngestError::Stopping)?;
-        self.check_tables(snapshot.0.tenants.iter().map(|part| part.tenant.clone()).collect()).await?;
-        let (shard_id, epoch, version) = (shard.id, shard.epoch, self.block_version());
-        let work = async move { build_as(version, snapshot, name, shard_id, epoch, window, upload_start_ms) };
+        let (snapshot, deletes) = copy.await.map_err(|_| IngestError::Stopping)?;
+        self.check_tables(snapshot.tenants.iter().map(|part| part.tenant.clone()).collect()).await?;
+        let (version, config, modified_ms) = (self.block_version(), self.config.clone(), upload_start_ms);
+        let flush = Flush { version, deletes, name, shard: shard.id, epoch: shard.epoch, window, modified_ms };
+        let build = move |part: TenantWindow| match is_history.then(|| period_ms(&config, &part.tenant)) {
+            Some(period_ms) => flush.of_history(part, period_ms),
+            None => flush.of_window(part),
+        };
+        let work = async move { snapshot.tenants.into_iter().map(build).collect::<Result<Vec<_>, _>>() };
         let blocks = work::offload(work).await.map_err(|_| IngestError::Stopping)??;
         // Upload and commit must use the same schema, because it determines where the files are located.
         let schema = schema_for(&self.views.current(), &self.schema);
@@ -467,7 +457,7 @@ impl Shard {
     }
 
     /// Start timestamps of the open windows that are due.
-    fn windows_to_close(&self, is_due: impl Fn(i64) -> bool) -> Vec<i64> {
+    pub(super) fn windows_to_close(&self, is_due: impl Fn(i64) -> bool) -> Vec<i64> {
         let windows = self.state.lock_read().head.windows();
         let open = windows.iter().filter(|w| w.state == WindowState::Open);
         open.map(|w| w.start).filter(|start| is_due(*start)).collect()

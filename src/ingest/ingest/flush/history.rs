@@ -1,4 +1,4 @@
-//! Writes samples that are too old for the heads directly to the tenant's table, as blocks.
+//! Writes history that does not go through the heads directly to the tenant's table, as blocks.
 //!
 //! *Invariants:*
 //! - Samples are acknowledged once their blocks are in the bucket and meta has committed them.
@@ -116,9 +116,13 @@ impl HistoryWriter {
 
     /// How much time a block of the tenant may span.
     pub(crate) fn period_ms(&self, tenant: &TenantId) -> i64 {
-        let longest_ms = self.config.limits_of(tenant).longest_block_ms();
-        PERIODS_MS.into_iter().find(|period| *period <= longest_ms).unwrap_or(WINDOW_MS)
+        period_ms(&self.config, tenant)
     }
+}
+
+pub(super) fn period_ms(config: &LiveConfig, tenant: &TenantId) -> i64 {
+    let longest_ms = config.limits_of(tenant).longest_block_ms();
+    PERIODS_MS.into_iter().find(|period| *period <= longest_ms).unwrap_or(WINDOW_MS)
 }
 
 impl PendingHistory {

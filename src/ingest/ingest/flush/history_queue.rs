@@ -19,7 +19,7 @@ pub(super) const CAPACITY: usize = 256;
 const COMMIT_INTERVAL: Duration = Duration::from_secs(2);
 const SAVED_TIME: Duration = Duration::from_secs(3600);
 /// A commit of this many samples is not paced.
-const LARGE_SAMPLES: usize = 100_000;
+pub(crate) const LARGE_SAMPLES: usize = 100_000;
 /// A commit takes no further request once it has this many samples, because other tenants wait for it.
 const MAX_SAMPLES: usize = 500_000;
 

@@ -10,9 +10,9 @@ use tokio::sync::{Mutex, Semaphore};
 use crate::head::{Head, WindowState};
 
 /// A flush holds the copy of its window, the pages that it encodes, and the finished files.
-const COPIES_OF_SAMPLES: usize = 3;
+pub(crate) const COPIES_OF_SAMPLES: usize = 3;
 /// The labels of a series, its sort key and its part of the index.
-const SERIES_BYTES: usize = 2 << 10;
+pub(crate) const SERIES_BYTES: usize = 2 << 10;
 /// The buffers of a block's writer.
 const WRITER_BYTES: usize = 32 << 20;
 

@@ -1,10 +1,11 @@
 //! Writes samples to the bucket: closed windows of heads (`flusher`), and history that bypasses them (`history`).
 
 pub mod blocks;
+mod close;
 pub mod flusher;
 pub mod history;
-mod history_queue;
-mod lanes;
+pub(super) mod history_queue;
+pub(super) mod lanes;
 mod metadata;
 pub(crate) mod pressure;
 mod readable;

@@ -30,6 +30,7 @@ use super::by_id::PartById;
 use super::gather::{Gatherer, gathering_time};
 use super::route::{DeliveryAttempts, LeaderCandidates, LeaderHints, RouteStep};
 use super::rows::{PackedRows, ShardRows};
+use crate::env::durations::ATTEMPT_ABANDONED_AFTER;
 use crate::env::{Clock, Rng};
 use crate::head::SeriesKey;
 use crate::ingest::IngestError;
@@ -51,8 +52,6 @@ use crate::raft::GroupId;
 const MAX_SPARE_LISTS: usize = 32;
 /// One attempt may take the request's timeout divided by this, plus the time for the bytes queued for its node.
 const ATTEMPT_TIMEOUT_DIVISOR: u32 = 3;
-/// An attempt is abandoned if its node has not responded to probes for this long: a hung machine returns no error.
-const UNREACHABLE_AFTER: Duration = Duration::from_millis(750);
 /// How often a pending attempt checks that its node is still reachable and still the leader.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait before checking again for the next epoch's shard map.
@@ -165,8 +164,8 @@ impl Distributor {
     ) -> Result<(), IngestError> {
         let IngestRequest { tenant, batch, .. } = request;
         let append = |batch| async move { self.append_as(IngestRequest { batch: &batch, ..request }, class).await };
-        if let (false, Some(TenantMap { map, home: None })) = (class.kind.has_deltas(), self.map_after(None, tenant))
-            && let Some(time) = gathering_time(batch, map.shards)
+        if let (false, Some(map)) = (class.kind.has_deltas(), self.map_after(None, tenant))
+            && let Some(time) = gathering_time(batch, map.width())
             && let Some(stored) = Box::pin(self.gatherer.append((tenant, class, batch), time, append)).await?
         {
             outcome.merge(&stored);
@@ -392,7 +391,7 @@ impl Distributor {
                 let is_replaced =
                     current_leader().is_some_and(|leader| leader != node && Some(leader) != initial_leader);
                 let was_probed = self.context.probes.of(node).is_some();
-                let is_unreachable = was_probed && !self.context.probes.is_alive(node, now, UNREACHABLE_AFTER);
+                let is_unreachable = was_probed && !self.context.probes.is_alive(node, now, ATTEMPT_ABANDONED_AFTER);
                 let timeout = self.timing.transfer_deadline(node, self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR, 0);
                 if is_replaced || is_unreachable || now.saturating_sub(started_at) >= timeout.min(remaining) {
                     return;

@@ -17,7 +17,7 @@ use super::attempt::{failure, response};
 use super::rows::{ForwardedRows, uncompressed_len, unpack};
 use crate::codec::Malformed;
 use crate::ingest::outcome::WriteOutcome;
-use crate::ingest::shard::entry::validate_forwarded;
+use crate::ingest::shard::entry::{RowKind, validate_forwarded};
 use crate::ingest::shard::ingester::{IngestRequest, KeyedRows, Shard};
 use crate::ingest::shard::reply::append_reply;
 use crate::ingest::{Ingest, IngestError};
@@ -63,6 +63,7 @@ impl Ingest {
     async fn receive_section(&self, request: &AppendRequest) -> Result<AppendReply, Failure> {
         let (shard, _) = self.find_led_shard(&self.distributor.context.views.current(), request)?;
         let _permit = self.gate.enter_as(request.priority(), request.section.len()).map_err(|e| failure(&e))?;
+        self.gate.admit_kind(RowKind::of_section(&request.section)).map_err(|e| failure(&e))?;
         // A malformed section must not enter the log, where it would stop every replica.
         validate_forwarded(&request.section).map_err(malformed)?;
         let section_reply = shard.append_section(request.section.to_vec()).await.map_err(|e| failure(&e))?;
@@ -84,6 +85,7 @@ impl Ingest {
         permit.grow(rows.batch_bytes()).map_err(|e| failure(&e))?;
         let tenant = TenantId::new(rows.tenant()).map_err(|e| Failure::new(FailureKind::Invalid, e))?;
         let (kind, out_of_order_ms) = (rows.kind(), rows.out_of_order_ms());
+        self.gate.admit_kind(kind).map_err(|e| failure(&e))?;
         let mut decoder = self.decoders.take_small();
         rows.decode(&mut decoder.batch).map_err(malformed)?;
         let (batch, map) = (&decoder.batch, state.tenant_map(map, &tenant));
@@ -92,7 +94,7 @@ impl Ingest {
         }
         let limits = &*self.config.limits_of(&tenant);
         let series_limit = if request.is_unlimited { IngestRequest::UNLIMITED } else { self.series_limit(limits) };
-        let series_out_of_order_ms = self.series_out_of_order_ms(limits);
+        let series_out_of_order_ms = self.series_out_of_order_ms(limits).filter(|_| kind != RowKind::History);
         let room = self.room_for_series(batch);
         // Series quotas came with the same protocol level as the lateness check.
         let quotas = self.checks_lateness().then_some(&self.quotas);

@@ -13,6 +13,7 @@ use super::push_window::{PushWindow, Turn};
 use crate::ingest::IngestError;
 use crate::ingest::metrics::Metrics;
 use crate::ingest::origin::Priority;
+use crate::ingest::shard::entry::RowKind;
 use crate::memory::{Memory, Need};
 
 /// The node's admission limits.
@@ -35,6 +36,7 @@ pub struct Gate {
     /// What the heads may have grown by since they were observed.
     unobserved: AtomicU64,
     backlog: AtomicU64,
+    is_history_full: AtomicBool,
     pushes: PushWindow,
     closed: AtomicBool,
     /// Whether head memory and backlog, respectively, were last logged as over their limits.
@@ -80,6 +82,7 @@ impl Gate {
             head: zero(),
             unobserved: zero(),
             backlog: zero(),
+            is_history_full: AtomicBool::new(false),
             pushes: PushWindow::default(),
             closed,
             over_limit,
@@ -136,6 +139,18 @@ impl Gate {
             "flush.max_backlog_bytes",
             "all writes are refused",
         );
+    }
+
+    pub(crate) fn observe_history(&self, is_full: bool) {
+        self.is_history_full.store(is_full, Ordering::Relaxed);
+    }
+
+    /// Refuses history while it has no room, which is long before other samples lack any.
+    pub(crate) fn admit_kind(&self, kind: RowKind) -> Result<(), IngestError> {
+        match kind == RowKind::History && self.is_history_full.load(Ordering::Relaxed) {
+            true => Err(IngestError::Overloaded("heads have no room for history".into())),
+            false => Ok(()),
+        }
     }
 
     /// Records how late a timer's task has run.

@@ -434,11 +434,13 @@ async fn reserve_new_series(
             outcome,
         );
     }
-    let Some(quotas) = request.quotas else {
+    let hash = |index: &u32| request.batch.series[*index as usize].hash;
+    let is_history = section.kind == RowKind::History;
+    already_counted.extend(unknown.iter().filter(|_| is_history).map(hash));
+    let Some(quotas) = request.quotas.filter(|_| !is_history) else {
         let guard = request.budget.reserve(request.series_limit);
         return declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome);
     };
-    let hash = |index: &u32| request.batch.series[*index as usize].hash;
     let _undecided = request.budget.queue.begin(unknown.iter().map(hash).collect()).await;
     // Concurrent requests may name the same new series, which must count only once. Applying an entry moves its series
     // from the reservations to the head, so looking first in the reservations and then in the head misses none.

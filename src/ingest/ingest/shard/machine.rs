@@ -29,6 +29,7 @@ use prost::Message;
 
 use super::drop::{DropSamples, decode_saved, fills_trash};
 use super::entry::{CARRY_EXEMPLARS_ENTRY, Command, RowKind, Section, SeriesRef};
+use super::history;
 use super::metadata::MetadataCommand;
 use super::outbox::decode_update;
 use super::reply::{RowRejection, SectionReply, append_reply};
@@ -123,6 +124,10 @@ impl StateMachine for ShardMachine {
                     self.state.lock_write().head.trash.retain(|id, _| !saved.contains(id));
                     return Ok(Bytes::new());
                 }
+                if let Some(end) = history::decode_close(entry).transpose()? {
+                    long_work::run(|| self.state.lock_write().close_history(end));
+                    return Ok(Bytes::new());
+                }
                 let command = Command::decode(entry)?;
                 let apply = || self.state.lock_write().apply_command((index, &entry[..]), &command, &self.budgets);
                 // The other commands visit every series.
@@ -153,6 +158,7 @@ impl StateMachine for ShardMachine {
         let seed = self.state.lock_read().head.seed();
         let mut head = Head::restore(from, seed).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
         head.outbox.queues = Queues::decode(queues)?;
+        head.mark_restored(ledger.last_sequence);
         let mut state = self.state.lock_write();
         let old = std::mem::replace(&mut *state, ShardState { head, ledger });
         // Add before subtracting: a brief overcount is safe, but an undercount could exceed a limit.
@@ -232,13 +238,19 @@ impl ShardState {
         budgets: &SeriesBudgets,
     ) -> Result<SectionReply, Malformed> {
         let tenant = TenantId::new(section.tenant).map_err(|_| Malformed { what: "tenant", at: 0 })?;
+        let is_history = section.kind == RowKind::History;
+        if is_history && !self.head.has_room_for_history() {
+            return Ok(history::refuse(section));
+        }
         // `append_mapped` reports malformed rows.
         let floats = section.floats().map_while(Result::ok).map(|(_, sample)| sample.t);
         let histograms = section.histograms().map_while(Result::ok).map(|(_, sample)| sample.t);
         self.head.check_watermark(&tenant, section.out_of_order_ms, floats.chain(histograms));
-        let reply = self.append_mapped(section, budgets, SeriesId)?;
+        self.head.set_appending_history(is_history);
+        let reply = self.append_mapped(section, budgets, SeriesId);
         self.head.advance_watermark(&tenant, section.out_of_order_ms, position);
-        Ok(reply)
+        self.head.set_appending_history(false);
+        reply
     }
 
     /// Appends a section. `map_id` translates its series ids to ids in the head.
@@ -305,7 +317,7 @@ impl ShardState {
         let (mut refused, mut late, limit) = (Vec::new(), LateSamples::default(), section.out_of_order_ms);
         let mut queued = Record::default();
         let mut record = |row: u32, verdict: Verdict| {
-            if verdict != Verdict::Accepted && section.kind != RowKind::Samples {
+            if verdict != Verdict::Accepted && section.kind.is_sent_on() {
                 queued.skipped_rows.push(row);
             }
             if let Some(rejection) = RowRejection::of(verdict) {
@@ -385,10 +397,11 @@ impl ShardState {
 
     fn apply_flushed(&mut self, sequence: u64, tables: &[(String, u64)], budgets: &SeriesBudgets) {
         let before = self.counted_series();
-        while let Some(window) = self.ledger.closed.first().copied().filter(|w| w.sequence <= sequence) {
-            self.ledger.closed.remove(0);
-            self.ledger.flushed = self.ledger.flushed.max(window.sequence);
-            self.head.mark_flushed(window.start, window.generation);
+        let count = self.ledger.closed.iter().take_while(|window| window.sequence <= sequence).count();
+        let flushed = Vec::from_iter(self.ledger.closed.drain(..count));
+        for windows in flushed.chunk_by(|a, b| a.sequence == b.sequence) {
+            self.ledger.flushed = self.ledger.flushed.max(windows[0].sequence);
+            self.head.mark_all_flushed(&Vec::from_iter(windows.iter().map(|w| (w.start, w.generation))));
         }
         for (tenant, version) in tables {
             let newest = self.ledger.tables.entry(tenant.clone()).or_default();

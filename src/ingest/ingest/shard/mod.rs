@@ -2,6 +2,7 @@
 
 pub mod drop;
 pub mod entry;
+pub(crate) mod history;
 pub mod ingester;
 pub mod machine;
 #[doc(hidden)]

@@ -58,7 +58,7 @@ impl ShardState {
     /// Queues an applied section of samples, if its kind says so. `verdicts` has its skipped and late rows.
     pub(super) fn queue_samples(&mut self, section: &Section<'_>, new_ids: &[SeriesId], mut verdicts: Record) {
         let samples = section.rows() - verdicts.skipped_rows.len();
-        if section.kind == RowKind::Samples || (samples == 0 && (section.rows() > 0 || !section.has_exemplars())) {
+        if !section.kind.is_sent_on() || (samples == 0 && (section.rows() > 0 || !section.has_exemplars())) {
             return;
         }
         verdicts.skipped_rows.sort_unstable();

@@ -31,14 +31,13 @@ use crate::raft::Group;
 /// entry cost more than appending a few hundred samples.
 const MAX_IN_FLIGHT: [usize; 2] = [2, 1];
 
+/// Full entries gain nothing by waiting, and a tenant's only shard may have to take its backlog over a long link.
+const MAX_FULL_IN_FLIGHT: usize = 8;
+
 /// Minimum and maximum interval between entries of a replicated shard. Within these limits, it is twice the latency of
 /// the previous entry: slow entries indicate busy nodes, and fewer entries mean fewer messages
 /// (`docs/decisions/0004-gathering-under-load.md`).
 const BATCH_INTERVAL: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(60)];
-
-/// How often an unreplicated shard lets other tasks run before it proposes. On a busy node, requests that are being
-/// decoded then join the entry. On an idle one, yielding returns at once.
-const YIELDS_BEFORE_PROPOSAL: usize = 2;
 
 /// Maximum section bytes per entry. A larger section gets an entry of its own.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
@@ -105,9 +104,12 @@ impl SectionBatch {
 
     /// Whether to propose now. A full batch does not wait for the batch interval to end.
     fn is_ready(&self, in_flight: usize, replicated: bool, within_interval: bool) -> bool {
-        !self.sections.is_empty()
-            && in_flight < MAX_IN_FLIGHT[usize::from(replicated)]
-            && (self.is_full() || !within_interval)
+        match self.is_full() {
+            true => in_flight < MAX_FULL_IN_FLIGHT,
+            false => {
+                !self.sections.is_empty() && in_flight < MAX_IN_FLIGHT[usize::from(replicated)] && !within_interval
+            }
+        }
     }
 
     /// Takes the sections of one entry. A section that did not fit starts the next.
@@ -129,7 +131,7 @@ async fn run(group: Group, pace: Arc<Pace>, mut receiver: mpsc::Receiver<Pending
     let mut batch = SectionBatch::default();
     let (mut started_at, mut interval_end, mut is_open) = (Instant::now(), None::<Instant>, true);
     let mut is_replicated = false;
-    let (mut yields, mut counted_in, mut has_waited) = (0, None, false);
+    let (mut counted_in, mut has_waited) = (None, false);
     loop {
         while is_open && !batch.is_full() {
             match receiver.try_recv() {
@@ -152,16 +154,10 @@ async fn run(group: Group, pace: Arc<Pace>, mut receiver: mpsc::Receiver<Pending
             {
                 // Sections that arrive until then do not wake this task.
                 tokio::join!(tokio::time::sleep_until(beat), in_flight.next());
-                yields = YIELDS_BEFORE_PROPOSAL;
-                continue;
-            }
-            if !is_replicated && yields < YIELDS_BEFORE_PROPOSAL {
-                yields += 1;
-                tokio::task::yield_now().await;
                 continue;
             }
             in_flight.push(propose(&group, batch.take()));
-            (started_at, interval_end, yields, has_waited) = (Instant::now(), None, 0, false);
+            (started_at, interval_end, has_waited) = (Instant::now(), None, false);
             continue;
         }
         if !is_open && batch.sections.is_empty() && in_flight.is_empty() {
@@ -223,7 +219,9 @@ mod tests {
             (&[1], 0, true, true, false),
             (&[MAX_ENTRY_BYTES], 0, true, true, true),
             (&[1, MAX_ENTRY_BYTES], 0, true, true, true),
-            (&[MAX_ENTRY_BYTES], 1, true, false, false),
+            (&[MAX_ENTRY_BYTES], 1, true, false, true),
+            (&[MAX_ENTRY_BYTES], MAX_FULL_IN_FLIGHT, true, false, false),
+            (&[1], 1, true, false, false),
             (&[1], 1, false, false, true),
             (&[1], 2, false, false, false),
         ] {

@@ -22,22 +22,29 @@ pub enum RowKind {
     MirroredSamples,
     /// Timed deltas whose totals are sent on in the same way.
     MirroredDeltas,
+    /// Samples of any age (`head::history`), from protocol level 14.
+    History,
 }
 
 impl RowKind {
-    pub(super) fn of_section(section: &[u8]) -> Self {
+    pub(crate) fn of_section(section: &[u8]) -> Self {
         match section {
             [0, 0, ..] => Self::TimedDeltas,
             [0, ..] => Self::Deltas,
             [1, 0, ..] => Self::MirroredDeltas,
             [1, 1, ..] => Self::OwnSamples,
             [1, 2, ..] => Self::MirroredSamples,
+            [1, 3, ..] => Self::History,
             _ => Self::Samples,
         }
     }
 
     pub(crate) fn has_deltas(self) -> bool {
         matches!(self, Self::Deltas | Self::TimedDeltas | Self::MirroredDeltas)
+    }
+
+    pub(super) fn is_sent_on(self) -> bool {
+        !matches!(self, Self::Samples | Self::History)
     }
 
     fn prefix(self) -> &'static [u8] {
@@ -48,6 +55,7 @@ impl RowKind {
             Self::MirroredDeltas => &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0],
             Self::OwnSamples => &[1, 1],
             Self::MirroredSamples => &[1, 2],
+            Self::History => &[1, 3],
         }
     }
 

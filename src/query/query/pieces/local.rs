@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use super::shapes::has_join;
 use crate::env::work::WaitFor;
 use crate::meta::{self, ShardMap, TenantMap};
-use crate::model::{ShardId, TenantId};
+use crate::model::{Epoch, ShardId, TenantId};
 use crate::promql::batches::{Delivery, Selected};
 use crate::promql::exec::divided::{Read, Results, Work};
 use crate::promql::exec::error::{Error, Remedy};
@@ -37,25 +37,34 @@ const READS_IN_FLIGHT: usize = 16;
 /// Assigns the series of a query to shards. Peers get it from the asking node, whose view may differ from theirs.
 pub(super) struct Layout {
     pub map: ShardMap,
-    /// The home shard of each tenant that is read.
-    pub homes: Vec<Option<ShardId>>,
+    /// The shards of each tenant that is read.
+    pub tenants: Vec<TenantMap>,
 }
 
 impl Layout {
     pub(super) fn of(state: &meta::State, tenants: &[TenantId]) -> Self {
         let map = state.shard_map;
-        Self { map, homes: tenants.iter().map(|tenant| state.tenant_map(map, tenant).home).collect() }
+        Self { map, tenants: tenants.iter().map(|tenant| state.tenant_map(map, tenant)).collect() }
+    }
+
+    /// Divides history among all nodes, however few shards its tenants use today. Shards of an epoch that does not
+    /// exist are mere ranges of hashes, which any head and block may overlap.
+    pub(super) fn spread_history(&mut self) {
+        if !self.tenants.iter().all(TenantMap::is_spread) {
+            self.map.epoch = Epoch(u32::MAX.into());
+            self.tenants.fill(TenantMap { map: self.map, home: None, subset: None });
+        }
     }
 
     /// The shards that have series of the tenants.
     pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> {
-        self.map.ids().filter(|shard| self.homes.iter().any(|home| home.is_none_or(|home| home == *shard)))
+        self.map.ids().filter(|shard| self.tenants.iter().any(|tenant| tenant.uses(*shard)))
     }
 }
 
 /// Refuses selectors with more than about `series`. Blocks come in batches anyway, so only a join gains by that.
 pub(super) fn small_delivery(plan: &Plan, layout: &Layout, series: u64) -> Delivery {
-    let shards = if layout.homes.contains(&None) { layout.map.shards.max(1) } else { 1 };
+    let shards = layout.tenants.iter().map(TenantMap::width).fold(1, u32::max);
     let block_series = if has_join(plan) { series } else { u64::MAX };
     Delivery::UpTo { head_series: series / u64::from(shards), block_series }
 }
@@ -174,8 +183,7 @@ impl<'a> LocalShare<'a> {
 
     fn subsets(&self, piece: Piece<'_>) -> Subsets {
         let (local, mut subsets) = (self.runtime.wait_for(self.source.local()), Subsets::new());
-        for (tenant, home) in self.source.tenants().iter().zip(&self.layout.homes) {
-            let map = TenantMap { map: self.layout.map, home: *home };
+        for (tenant, &map) in self.source.tenants().iter().zip(&self.layout.tenants) {
             if piece.shards.iter().any(|shard| map.uses(*shard)) {
                 subsets.insert(tenant.clone(), local.restricted(ShardSubset::of(map, piece.shards, piece.part)));
             }

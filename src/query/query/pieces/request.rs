@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use super::local::Layout;
 use super::shapes::Route;
-use crate::meta::ShardMap;
+use crate::meta::shard_map::Subset;
+use crate::meta::{ShardMap, TenantMap};
 use crate::model::{Epoch, LabelFilter, ShardId, StepGrid, TenantId};
 use crate::peers::MESSAGE_BYTES;
 use crate::promql::ParseOptions;
@@ -43,7 +44,7 @@ impl QueryEvaluator<'_> {
         let borders = work.engine.borders().into_iter().flat_map(|borders| &borders.0);
         let share = Share {
             source_tenants: self.source.source_tenants().iter().map(|tenant| tenant.as_str().to_owned()).collect(),
-            homes: route.layout.homes.iter().map(|home| home.map_or(-1, |shard| shard.0 as i32)).collect(),
+            homes: route.layout.tenants.iter().map(home_to_wire).collect(),
             filter: self
                 .active
                 .budget
@@ -116,7 +117,8 @@ impl Request {
             return Err(format!("steps from {start} to {end} by {step}, lookback {lookback}, {shards} shards"));
         }
         let source_tenants = share.iter().flat_map(|share| &share.source_tenants).map(|name| TenantId::new(name));
-        let homes = share.iter().flat_map(|share| &share.homes).map(|home| u32::try_from(*home).ok().map(ShardId));
+        let map = ShardMap { epoch: Epoch(request.epoch), shards: *shards };
+        let tenants = share.iter().flat_map(|share| &share.homes).map(|home| home_from_wire(map, *home));
         let filter = share.and_then(|share| share.filter.as_ref()).map(|filter| {
             let parts = filter.parts.iter().map(|part| part.matchers.iter().map(matcher_from_wire).collect());
             LabelFilter::of(parts.collect::<Result<Vec<_>, String>>()?.into_iter()).map(Arc::new)
@@ -149,11 +151,30 @@ impl Request {
             },
             is_capped: request.max_samples > local_limits.max_samples as u64
                 || request.max_bytes > local_limits.max_bytes as u64,
-            layout: Layout { map: ShardMap { epoch: Epoch(request.epoch), shards: *shards }, homes: homes.collect() },
+            layout: Layout {
+                map,
+                tenants: tenants.collect::<Option<_>>().ok_or("a tenant has more shards than there are")?,
+            },
             shards: request.shard_ids.into_iter().map(ShardId).collect(),
             text: request.query,
             share: request.share,
             fragments: request.nodes,
         })
     }
+}
+
+fn home_to_wire(map: &TenantMap) -> i32 {
+    match (map.home, map.subset) {
+        (Some(home), _) => home.0 as i32,
+        (None, Some(Subset { width, offset })) => -((width * map.map.shards + offset) as i32),
+        (None, None) => -1,
+    }
+}
+
+fn home_from_wire(map: ShardMap, home: i32) -> Option<TenantMap> {
+    if home >= -1 {
+        return Some(TenantMap { map, home: u32::try_from(home).ok().map(ShardId), subset: None });
+    }
+    let (width, offset) = (home.unsigned_abs().checked_div(map.shards)?, home.unsigned_abs() % map.shards);
+    (2..map.shards).contains(&width).then_some(TenantMap { map, home: None, subset: Some(Subset { width, offset }) })
 }

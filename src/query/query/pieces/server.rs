@@ -108,7 +108,7 @@ impl QueryEvaluator<'_> {
     fn serve_share(&mut self, request: &Request, share: &Share) -> Result<Vec<EvaluateReply>, Error> {
         let (Self { engine, source, active, runtime, timer, ast, .. }, Request { layout, shards, .. }) =
             (self, request);
-        if layout.homes.len() != source.tenants().len() || shards.iter().any(|shard| shard.0 >= layout.map.shards) {
+        if layout.tenants.len() != source.tenants().len() || shards.iter().any(|shard| shard.0 >= layout.map.shards) {
             return Err(invalid("the shards of the request do not fit its tenants and its shard map"));
         }
         timer.next();

@@ -120,7 +120,7 @@ impl QueryEvaluator<'_> {
         let local = self.runtime.wait_for(barrier).map_err(Error::Storage)?;
         let has_replicas = !local.is_empty();
         let (querier, state) = (&self.source.querier, self.source.querier.meta.current());
-        let layout = Layout::of(&state, self.source.tenants());
+        let mut layout = Layout::of(&state, self.source.tenants());
         let has_peers =
             querier.evaluate.is_some() && local.stranded.is_none() && state.protocol_level() >= protocol::PIECES;
         let samples_per_node = Some(querier.config.query.samples_per_node).filter(|n| *n > 0).unwrap_or(u64::MAX);
@@ -128,6 +128,9 @@ impl QueryEvaluator<'_> {
             true => self.estimate(engine, plan, samples_per_node.saturating_mul(2))?,
             false => Estimate::default(),
         };
+        if estimate.is_historical && estimate.samples.iter().sum::<u64>() / samples_per_node > 1 {
+            layout.spread_history();
+        }
         Ok(Route { layout, has_peers, samples_per_node, estimate, head_series: Vec::new() })
     }
 

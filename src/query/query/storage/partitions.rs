@@ -2,7 +2,7 @@
 //! of one shard.
 //!
 //! *Terms:* an epoch is *live* while its shards' heads may hold samples. A `TenantMap` is an epoch's shard map (its
-//! field `map`) and the tenant's home shard, if it has one.
+//! field `map`) and the shards that the tenant uses.
 //!
 //! *Invariants:* within a tenant, labels alone determine a series' partition. While two epochs are live, all series
 //! are in partition 0, because a series may then be in a shard of each epoch.
@@ -50,8 +50,11 @@ impl ShardSubset {
     /// Whether the head of `group` may have selected series. A shard of another epoch has another range of hashes.
     pub(in crate::query) fn overlaps(&self, state: &meta::State, group: GroupId, tenant: &TenantId) -> bool {
         let Some((epoch, shard)) = shard_of_group(group) else { return true };
+        if epoch == self.epoch() {
+            return self.has(shard);
+        }
         let other = state.epochs.iter().find(|map| map.epoch == epoch).map(|map| state.tenant_map(*map, tenant));
-        let Some(other) = other.filter(|other| other.home.or(self.map.home).is_none()) else { return true };
+        let Some(other) = other.filter(|other| other.is_spread() && self.map.is_spread()) else { return true };
         let [own, others, at] = [self.map.map.shards, other.map.shards, shard.0].map(u64::from);
         (at * own / others..((at + 1) * own).div_ceil(others)).any(|shard| self.has(ShardId(shard as u32)))
     }
@@ -69,7 +72,7 @@ impl ShardSubset {
 /// Returns a tenant's shard map if exactly one epoch is live. A union of tenants may use any shard.
 pub(in crate::query) fn sole_shard_map(state: &meta::State, tenant: &TenantId) -> Option<TenantMap> {
     let [map] = state.epochs[..] else { return None };
-    Some(if tenant.is_union() { TenantMap { map, home: None } } else { state.tenant_map(map, tenant) })
+    Some(if tenant.is_union() { map.for_tenant(tenant, None) } else { state.tenant_map(map, tenant) })
 }
 
 /// Maps a tenant's series to partitions. Without a shard map, all are in partition 0.

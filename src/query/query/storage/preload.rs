@@ -124,7 +124,8 @@ impl Preloader {
                     Ok(table) => {
                         let listed = table.iter().flat_map(|table| table.blocks_in(RAW, recent));
                         let earlier = std::mem::replace(&mut blocks, listed.cloned().collect());
-                        has_new |= absent(&blocks, &earlier).any(|block| is_preloaded(block, self.merged_until()));
+                        has_new |=
+                            absent(&blocks, &earlier).any(|block| is_preloaded(block, self.merged_until(tenant)));
                         // The others have only grown old.
                         replaced.extend(
                             absent(&earlier, &blocks).filter(|block| block.tags.range.overlaps(&recent)).cloned(),
@@ -141,8 +142,11 @@ impl Preloader {
         has_new
     }
 
-    fn merged_until(&self) -> i64 {
-        self.queries.now_ms() - self.merge_delay_ms
+    /// The flushes of a tenant in one shard have nothing to be merged with.
+    fn merged_until(&self, tenant: &TenantId) -> i64 {
+        let state = self.queries.querier.meta.current();
+        let has_one_shard = state.tenant_map(state.shard_map, tenant).width() == 1;
+        if has_one_shard { i64::MIN } else { self.queries.now_ms() - self.merge_delay_ms }
     }
 
     async fn forget(&self, blocks: &[Arc<Block>]) {
@@ -153,13 +157,11 @@ impl Preloader {
 
     /// Loading a block again costs little, and marks it as used.
     async fn load_all(&self) {
-        let blocks = Vec::from_iter(
-            self.tables
-                .values()
-                .flat_map(|(_, blocks)| blocks)
-                .filter(|block| is_preloaded(block, self.merged_until()))
-                .cloned(),
-        );
+        let mut blocks = Vec::new();
+        for (tenant, (_, listed)) in &self.tables {
+            let merged_until = self.merged_until(tenant);
+            blocks.extend(listed.iter().filter(|block| is_preloaded(block, merged_until)).cloned());
+        }
         let loads = plan(blocks, self.queries.querier.config.store.cache_memory_bytes.0 / BUDGET_DIVISOR);
         let load = |at: usize| self.load(&loads[at].0, loads[at].1);
         let mut results = stream::iter(0..loads.len()).map(load).buffer_unordered(BLOCKS_IN_FLIGHT);

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use openraft::{Config, SnapshotPolicy};
 
+use crate::env::durations::{HEARTBEAT_INTERVAL, LEASE, MIN_ELECTION_TIMEOUT};
 use crate::model::NodeId;
 use crate::raft::RaftError;
 
@@ -35,8 +36,8 @@ impl HostOptions {
             snapshot_log_bytes: 256 << 20,
             cache_bytes: 16 << 20,
             inflight_bytes: 64 << 20,
-            heartbeat_ms: 250,
-            election_ms: (750, 1000),
+            heartbeat_ms: HEARTBEAT_INTERVAL.as_millis() as u64,
+            election_ms: (MIN_ELECTION_TIMEOUT.as_millis() as u64, LEASE.as_millis() as u64),
         }
     }
 }

@@ -3,7 +3,7 @@
 pub(super) mod catalog_and_heads_cover_once;
 mod decisions;
 mod equal_heads;
-mod heads_are_recent;
+mod history_leaves_heads;
 mod leaders_are_elected;
 mod limits_are_exact;
 pub(super) mod liveness;
@@ -47,7 +47,6 @@ pub(super) fn head_samples_of(shard: &Shard, client: u64) -> Vec<(i64, f64)> {
 /// Checks the invariants that hold at all times.
 pub(super) async fn observe(world: &World) {
     world.heads.lock().observe(world);
-    heads_are_recent::observe(world);
     tenants_stay_whole::observe(world);
     catalog_and_heads_cover_once::observe(world).await;
 }
@@ -62,5 +61,6 @@ pub(super) async fn run_final_checks(world: &Arc<World>) {
         limits_are_exact::check(world).await;
         rules_make_progress::check(world).await;
         tenants_stay_whole::check(world).await;
+        history_leaves_heads::check(world).await;
     }
 }

@@ -3,6 +3,7 @@
 mod cluster;
 mod data;
 mod disasters;
+mod growth;
 mod repairs;
 
 use crate::life::{Dice, Life};
@@ -30,6 +31,7 @@ pub(crate) const ALL: &[(&str, usize, Operation)] = &[
     ("incident", 3, cluster::incident),
     ("mirror", 2, cluster::mirror),
     ("reshard", 3, cluster::reshard),
+    ("outgrow", 3, growth::outgrow),
     ("grow", 1, cluster::grow),
     ("shrink", 2, cluster::shrink),
     ("activate", 1, cluster::activate),

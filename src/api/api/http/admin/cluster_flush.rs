@@ -17,9 +17,10 @@ use futures::future::join_all;
 use crate::api::http::app::App;
 use crate::api::http::reply::{ApiError, ErrorType, no_data};
 use crate::env::work::spawn;
-use crate::meta;
+use crate::meta::{self, protocol};
 use crate::model::cold::CollectTree;
 use crate::model::{NodeId, TenantId};
+use crate::proto::v1::FlushRequest;
 use crate::raft::GroupId;
 use crate::recovery::Recovery;
 
@@ -69,6 +70,25 @@ async fn flush_shards(app: &App) -> Result<(), ApiError> {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     Err(ApiError::new(ErrorType::Unavailable, last_error))
+}
+
+/// Flushes the history that waits in the heads of the reachable nodes. What fails is flushed later, so it is only logged.
+pub(super) async fn flush_history(app: &App) {
+    let (state, peers) = (app.cluster.views.current(), &app.cluster.peers);
+    if state.protocol_level() < protocol::LOGGED_HISTORY {
+        return;
+    }
+    let flush_on = async |node: NodeId| {
+        let request = FlushRequest { is_history_only: true };
+        let result = match peers.me().is_some_and(|me| me.node == node) {
+            true => app.ingest.flusher.flush_history().await.map_err(|e| e.to_string()),
+            false => peers.flush_as(node, request, FLUSH_TIMEOUT).await.map(drop).map_err(|e| e.reason()),
+        };
+        result.unwrap_or_else(|error| tracing::warn!(node = state.name_of(node), error, "cannot flush history yet"));
+    };
+    let reachable = app.cluster.reachable_nodes().await;
+    let nodes = Vec::from_iter(state.stateful_nodes().map(|node| node.id).filter(|node| reachable.contains(node)));
+    join_all(nodes.into_iter().map(flush_on)).await;
 }
 
 /// Flushes one node and returns the shards it flushed.

@@ -34,10 +34,15 @@ pub(super) async fn flush(State(app): State<App>, recovery: Option<Extension<Arc
     }
 }
 
-/// `POST /api/v1/admin/compact`: compacts the blocks of each day, even of the current one. The response reports how
-/// many blocks were merged, and how many tables have work that was left to another node.
+/// `POST /api/v1/admin/compact`: compacts the blocks of each day, even of the current one, with the history
+/// that has been acknowledged. The response reports how many blocks were merged, and how many tables have
+/// work that was left to another node.
 pub(super) async fn compact(State(app): State<App>) -> Response {
-    match spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {
+    let work = spawn(async move {
+        super::cluster_flush::flush_history(&app).await;
+        app.compactor.compact(Eligibility::ALWAYS).await
+    });
+    match work.await {
         Ok(summary) => Json(serde_json::json!({ "status": "success", "data": summary })).into_response(),
         Err(e) => ApiError::new(ErrorType::Internal, format!("compaction failed: {e}")).into_response(),
     }

@@ -90,6 +90,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
         metrics: metrics.clone(),
         pass: tokio::sync::Mutex::default(),
         trigger: tokio::sync::Notify::new(),
+        config: Default::default(),
     };
     let mut config = Config::default();
     config.limits.max_global_series_per_user = SERIES_LIMIT;

@@ -11,7 +11,7 @@ use crate::model::cold::CollectTree;
 /// A window that is closed and waits for its blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClosedWindow {
-    /// Flush sequence of the shard, from 1, without gaps.
+    /// Flush sequence of the shard, from 1, without gaps. Windows of history that were closed together share one.
     pub sequence: u64,
     /// Start of the window, milliseconds.
     pub start: i64,

@@ -1,0 +1,81 @@
+//! Which shards each tenant uses in the live epochs.
+//!
+//! *Invariants:* a tenant is listed as spread, or with a width, or not at all. The first suffices for tenants in all
+//! shards, so a cluster without the second keeps the formats of earlier releases.
+//!
+//! *Not here:* the shards of a width (`shard_map`), choosing widths (`ingest::spread`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::State;
+use crate::meta::cluster::Placement;
+use crate::meta::command::Init;
+use crate::meta::reply::{MetaReply, Refusal};
+use crate::meta::shard_map::{ShardMap, TenantMap, Widths};
+use crate::model::cold::CollectTree;
+use crate::model::{Epoch, TenantId};
+use crate::store::Tables;
+
+/// Up to so many tables, each gets the attention of a large one.
+const HANDFUL: usize = 22;
+/// So many tables can be kept in memory.
+const FEW_TABLES: usize = 100;
+
+impl State {
+    /// Returns how a tenant's series are assigned to the shards of `map`, which must belong to a live epoch.
+    pub fn tenant_map(&self, map: ShardMap, tenant: &TenantId) -> TenantMap {
+        match self.widths.get(&map.epoch).and_then(|widths| widths.get(tenant)) {
+            Some(width) => map.with_width(tenant, *width),
+            None => map.for_tenant(tenant, self.spread.get(&map.epoch).map(|spread| &**spread)),
+        }
+    }
+
+    /// The widths of the newest epoch. That of a spread tenant is `u32::MAX`, so it stays spread over more shards.
+    #[doc(hidden)]
+    pub fn newest_widths(&self) -> Widths {
+        let epoch = &self.shard_map.epoch;
+        let spread = self.spread.get(epoch)?.iter().map(|tenant| (tenant.clone(), u32::MAX));
+        let others = self.widths.get(epoch).into_iter().flat_map(|widths| BTreeMap::clone(widths));
+        Some(spread.chain(others).collect_tree())
+    }
+
+    /// Whether a tenant fits one shard, and is one of many.
+    #[doc(hidden)]
+    pub fn is_minor(&self, tenant: &TenantId) -> bool {
+        self.tables.len() > HANDFUL && self.tenant_map(self.shard_map, tenant).home.is_some()
+    }
+
+    /// The tables that are worth reading after each commit, with their versions: those of all but the minor tenants.
+    /// If these are too many to keep in memory, only the `loaded` ones.
+    #[doc(hidden)]
+    pub fn followed_tables(&self, loaded: &Tables) -> Vec<(&TenantId, u64)> {
+        let mut tables = Vec::from_iter(self.tables.iter().filter(|(tenant, _)| !self.is_minor(tenant)));
+        if tables.len() > FEW_TABLES {
+            tables.retain(|(tenant, table)| loaded.is_cached(&table.dir(tenant)));
+        }
+        tables.into_iter().filter_map(|(tenant, table)| Some((tenant, table.version?))).collect()
+    }
+
+    pub(in crate::meta) fn init_at_home(&mut self, init: Init) -> Result<MetaReply, Refusal> {
+        let (is_new, epoch) = (self.cluster.is_none(), init.epoch);
+        let reply = self.init(init)?;
+        self.spread.extend(is_new.then(|| (epoch, Arc::default())));
+        Ok(reply)
+    }
+
+    pub(in crate::meta) fn reshard_with_widths(
+        &mut self,
+        epoch: Epoch,
+        shards: Vec<Placement>,
+        mut widths: BTreeMap<TenantId, u32>,
+    ) -> Result<MetaReply, Refusal> {
+        self.cluster.ok_or(Refusal::NotInitialised)?;
+        let count = shards.len() as u32;
+        let spread = widths.iter().filter(|(_, width)| **width >= count).map(|(tenant, _)| tenant.clone());
+        let reply = self.reshard(epoch, shards, Some(spread.collect_tree()))?;
+        widths.retain(|_, width| (2..count).contains(width));
+        self.widths.extend((!widths.is_empty()).then(|| (epoch, Arc::new(widths))));
+        Ok(reply)
+    }
+}
