@@ -93,11 +93,11 @@ def send(systems: list[System], *options: object) -> None:
             raise SystemExit("a sender has failed")
 
 
-def send_past(systems: list[System], scrapes: int, end: float, series: int = SERIES) -> None:
+def send_past(systems: list[System], scrapes: int, end: float, series: int = SERIES, rest: float = 10) -> None:
     start_ms = int(1000 * (end - scrapes * INTERVAL))
     send(systems, "--series", series, "--scrapes", scrapes, "--start-time", start_ms, "--max-speed")
     # Both finish their work in the background.
-    time.sleep(10)
+    time.sleep(rest)
 
 
 def cpu_during(systems: list[System], work: Callable[[], object]) -> list[float]:
@@ -115,7 +115,7 @@ def requests(count: int, batch: int) -> None:
         send_past(systems, 8, time.time())
         options = ["--series", SERIES, "--scrapes", SCRAPES, "--batch", batch, "--concurrency", math.ceil(SERIES / batch)]
         costs = cpu_during(systems, lambda: send(systems, *options))
-        show(f"{count} nodes, requests of {batch}: µs a sample", costs, 1e6 / SERIES / SCRAPES)
+        show(f"nodes: {count}, requests of {batch}: µs a sample", costs, 1e6 / SERIES / SCRAPES)
 
 
 def idle() -> None:
@@ -139,10 +139,12 @@ def restart() -> None:
         send_past(systems, 240, time.time() - 60)
         for node in (node for system in systems for node in system.nodes):
             node.kill()
-            query = urllib.parse.urlencode({"query": "sum(count_over_time(node_load1[1d]))"})
+            query = urllib.parse.urlencode({"query": "sum(count_over_time(go_goroutines[1d]))"})
             urllib.request.urlopen(f"{node.start().url}/api/v1/query?{query}", timeout=60).close()
-        send_past(systems, 1, time.time())
-        show("a start after kill -9: seconds", [system.cpu() for system in systems], 1)
+        send_past(systems, 1, time.time(), rest=0)
+        show("from kill -9 until served: seconds", [system.cpu() for system in systems], 1)
+        time.sleep(10)
+        show("and with the next 10 s: seconds", [system.cpu() for system in systems], 1)
 
 
 def main() -> None:
