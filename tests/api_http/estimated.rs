@@ -274,8 +274,10 @@ async fn expiry_neither_hides_an_outage_nor_invents_one() {
     let (dir, today) = (tempfile::tempdir().unwrap(), now_ms() / DAY * DAY);
     let node = node_after_expiry(dir.path(), &[FULL, SHORT], daily_outages(today), 4).await;
     let border = border(&node).await;
+    assert!((today - 5 * DAY..=now_ms() - 4 * DAY).contains(&border), "{} hours", (border - today) / HOUR);
     // The windows end before and after the border, and no edge is near an outage.
-    let days = [border - 2 * DAY + 14 * HOUR + 7 * MINUTE, border + 2 * DAY, DAY];
+    let midnight = border / DAY * DAY;
+    let days = [midnight - 2 * DAY + 14 * HOUR + 7 * MINUTE, midnight + 2 * DAY, DAY];
     for (query, count) in [("changes(up[3d])", 6.0), ("changes(up[6h])", 2.0), ("resets(requests_total[3d])", 3.0)] {
         let answer = graph(&node, SHORT, query, days, &[]).await;
         assert_eq!(points(&answer), points(&graph(&node, FULL, query, days, &[]).await), "{query}");
