@@ -51,6 +51,12 @@ fetch_prometheus() {
 }
 fetch_prometheus
 
+# Debian 12's Alertmanager lacks several receivers.
+[ -x "$tools/root/usr/bin/newest-alertmanager" ] || {
+  fetch_from_testing "$tools/alertmanager" prometheus-alertmanager
+  ln -s ../../../alertmanager/usr/bin/prometheus-alertmanager "$tools/root/usr/bin/newest-alertmanager"
+}
+
 if [ "${1:-}" = benchmarks ] && [ ! -x "$tools/benchmarks/usr/bin/victoria-metrics" ]; then
   fetch_from_testing "$tools/benchmarks" victoria-metrics
 fi

@@ -22,6 +22,7 @@ mod dumps;
 mod ended;
 mod firing;
 mod generated;
+mod naming;
 mod overlap;
 mod rollup_file;
 mod source;
@@ -30,6 +31,7 @@ mod uncounted;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
@@ -47,6 +49,7 @@ use crate::memory::Memory;
 use crate::model::{Labels, LabelsBuilder, TimeRange};
 use crate::node::survivor::Survivor;
 use blocks::{BlockUploader, ImportCounts};
+use naming::{Naming, Rules};
 use source::{ImportSource, SourceSummary, id_of};
 
 const EXAMPLES: &str = "\
@@ -57,6 +60,8 @@ Examples:
   # a Thanos bucket with two replicas of each Prometheus; one tenant of Mimir or Cortex
   metrolith import --replica-label prometheus_replica s3://thanos
   metrolith import --tenant team-1 s3://mimir-blocks/team-1
+  # rename or filter series on the way
+  metrolith import --relabel rules.yml --dry-run exported/
   # files, plain or compressed with gzip or zstd
   metrolith import backfill.om export.jsonl.gz export.bin
   metrolith import --csv-format 1:time:rfc3339,2:label:room,3:metric:temperature rooms.csv
@@ -96,6 +101,10 @@ pub(super) struct Args {
     /// Add a label to every series that lacks it, as Prometheus does with external_labels; repeatable
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
+    /// Rename, change or leave out series by the rules in this file: a list, as under metric_relabel_configs. They run
+    /// after --label
+    #[arg(long, value_name = "FILE", value_parser = Rules::read, conflicts_with = "generate")]
+    relabel: Option<Arc<Rules>>,
     /// External label that tells the replicas of an HA pair apart. It is dropped, one replica is imported, and the
     /// others fill its gaps; repeatable
     #[arg(long = "replica-label", value_name = "NAME")]
@@ -153,6 +162,10 @@ impl Args {
         let mut builder = LabelsBuilder::new();
         self.labels.iter().for_each(|(name, value)| _ = builder.set(name, value));
         builder.build()
+    }
+
+    fn naming(&self) -> Naming {
+        Naming { defaults: self.default_labels(), rules: self.relabel.clone() }
     }
 }
 
@@ -217,6 +230,13 @@ fn import_pending(
     println!("{verb} {} sources into tenant {}{skipped}", pending.len(), state.tenant);
     if args.dry_run {
         losses.extend(print_plan(client, &pending)?);
+        if let Some(rules) = &args.relabel {
+            let mut counts = ImportCounts::default();
+            rules.report(&mut counts);
+            println!("{}", printable(&rules.summary()));
+            counts.problems.iter().for_each(|problem| eprintln!("warning: {}", printable(problem)));
+            losses.extend(counts.losses());
+        }
         return args.loss.check(&losses);
     }
     import_sources(args, client, &pending, imported, losses)
@@ -239,7 +259,7 @@ fn import_sources(
             let done = (weight_done as f64 + part * source.weight() as f64) / weight.max(1) as f64;
             progress.update(Some(done), || source.name());
         };
-        let (counts, blocks) = import(client, &**source, args.again, Memory::default(), &mut report)
+        let (counts, blocks) = import(client, &**source, Some(args), Memory::default(), &mut report)
             .with_context(|| format!("importing {}", source.name()))?;
         progress.clear();
         println!("{}: {counts}", printable(&source.name()));
@@ -250,6 +270,7 @@ fn import_sources(
         weight_done += source.weight();
     }
     println!("total: {total}");
+    args.relabel.iter().for_each(|rules| println!("{}", printable(&rules.summary())));
     losses.extend(total.losses());
     for (source, counts, blocks) in doubtful {
         match uncounted::loss(client, &source.id(), &blocks) {
@@ -323,11 +344,12 @@ fn find_sources<'a>(
 fn import(
     client: &RetryingClient<'_>,
     source: &dyn ImportSource,
-    again: bool,
+    args: Option<&Args>,
     memory: Memory,
     report: &mut dyn FnMut(f64),
 ) -> anyhow::Result<(ImportCounts, Vec<ImportedBlock>)> {
     let id = source.id();
+    let again = args.is_some_and(|args| args.again);
     let registration = client.data(Method::POST, &format!("admin/imports/{id}?again={again}"))?;
     let mut uploader = BlockUploader::new(client, id, registration)?;
     uploader.memory = memory;
@@ -335,6 +357,7 @@ fn import(
         Err(_) if source.is_gone() => true,
         result => result.and_then(|()| uploader.end_block()).map(|()| false)?,
     };
+    args.iter().flat_map(|args| &args.relabel).for_each(|rules| rules.report(&mut uploader.counts));
     let doubtful = std::mem::take(&mut uploader.doubtful);
     // The mark comes first, so that an interruption cannot leave the source done without it.
     if is_gone || !doubtful.is_empty() || !uploader.counts.losses().is_empty() {

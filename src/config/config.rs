@@ -30,6 +30,7 @@ mod archive;
 #[doc(hidden)]
 pub mod aws;
 pub(crate) mod blocked;
+mod changes;
 mod compat;
 pub(crate) mod container;
 #[doc(hidden)]
@@ -56,6 +57,8 @@ mod paths;
 mod read_only;
 #[doc(hidden)]
 pub mod relabel;
+#[doc(hidden)]
+pub mod remote_read;
 pub(crate) mod retention;
 mod roles;
 mod rule_default;
@@ -256,6 +259,12 @@ impl Config {
                 raw.global.add_native_histograms();
             }
             let (jobs, job_warnings) = raw.load(path, &config.scrape_tenant, variables)?;
+            let written = [
+                (config.files_tenant(), "the results of rule_files"),
+                (config.self_monitoring.tenant_id(), "this cluster's own metrics"),
+            ];
+            let checked = written.iter().try_for_each(|(tenant, what)| jobs.remote_read.check_unwritten(tenant, what));
+            checked.map_err(|message| Error::File { path: path.to_owned(), message })?;
             config.scraping = jobs;
             warnings.extend(job_warnings);
         }

@@ -32,6 +32,7 @@ mod large_heads;
 mod lateness;
 mod limits;
 mod logged_history;
+mod moved_series;
 mod operating;
 mod origins;
 mod precedence;

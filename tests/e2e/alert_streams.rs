@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use self::stream::{Action, Step, Stream};
 use crate::support::node::Setup;
 use crate::support::program::Program;
-use crate::support::{free_port, missing, tool, until};
+use crate::support::{alertmanager_tool, free_port, until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -135,10 +135,7 @@ async fn compare(stream: &Stream, [mut upstream, mut own]: [Player<'_>; 2]) -> R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_streams_cause_the_same_notifications_as_upstream() {
-    let Some(alertmanager) = tool("prometheus-alertmanager") else { return };
-    if !std::path::Path::new("/usr/share/prometheus/alertmanager/default.tmpl").exists() {
-        return missing("the package prometheus-alertmanager, whose templates are in /usr/share,");
-    }
+    let Some(alertmanager) = alertmanager_tool("prometheus-alertmanager") else { return };
     let setting = |name, default: usize| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let seeds = (setting("METROLITH_FIRST_SEED", 1) as u64..).take(setting("METROLITH_STREAMS", 6));
     let streams: Vec<_> = seeds.map(|seed| stream::generate(seed, setting("METROLITH_STREAM_STEPS", 25))).collect();

@@ -6,6 +6,7 @@ mod consul;
 mod ec2;
 pub(crate) mod kubernetes;
 mod operator;
+mod others;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -22,7 +22,7 @@ use crate::support::node::Setup;
 use crate::support::program::Program;
 use crate::support::s3::{S3, S3Behaviour};
 use crate::support::writer::{Ledger, encode, send, send_as};
-use crate::support::{missing, now_ms, tool, until};
+use crate::support::{alertmanager_tool, now_ms, until};
 
 /// The number of rule groups, and their evaluation interval.
 const GROUPS: usize = 12;
@@ -240,10 +240,7 @@ fn rules_command(url: &str, command: &str, file: &Path) -> (String, Option<i32>)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn alerts_reach_a_real_alertmanager_and_survive_a_restart() {
-    let Some(alertmanager) = tool("prometheus-alertmanager") else { return };
-    if !Path::new("/usr/share/prometheus/alertmanager/default.tmpl").exists() {
-        return missing("the package prometheus-alertmanager, whose templates are in /usr/share,");
-    }
+    let Some(alertmanager) = alertmanager_tool("prometheus-alertmanager") else { return };
     let dir = tempfile::tempdir().unwrap();
     let address = format!("127.0.0.1:{}", crate::support::free_port());
     std::fs::write(dir.path().join("am.yml"), "route: {receiver: none}\nreceivers: [{name: none}]\n").unwrap();

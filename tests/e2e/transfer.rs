@@ -1,8 +1,9 @@
 //! History moves in and out: `metrolith import` and `export` against real Prometheus and VictoriaMetrics, and the
 //! commands that read a bucket without a node.
 
-mod heads;
+pub(crate) mod heads;
 mod losses;
+mod renaming;
 mod rollups;
 
 use std::fmt::Write;

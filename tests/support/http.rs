@@ -34,6 +34,13 @@ impl Api {
         Self { url: url.to_owned(), client }
     }
 
+    /// Returns a client for the same server that names `tenant` in each request.
+    pub(crate) fn as_tenant(&self, tenant: &str) -> Self {
+        let headers = FromIterator::from_iter([("x-scope-orgid".parse().unwrap(), tenant.parse().unwrap())]);
+        let client = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().default_headers(headers);
+        Self { url: self.url.clone(), client: client.build().unwrap() }
+    }
+
     /// Returns a client for the same server that does not request compression.
     pub(crate) fn plain(&self) -> Self {
         let client = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy();

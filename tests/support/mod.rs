@@ -38,6 +38,16 @@ pub(crate) fn missing(name: &str) {
     metrolith::testkit::skip(&format!("{name} is missing: run `make tools`"));
 }
 
+/// Like `tool`, for a build of Debian's Alertmanager, which does not start without its installed templates.
+pub(crate) fn alertmanager_tool(name: &str) -> Option<std::path::PathBuf> {
+    let program = tool(name)?;
+    if !Path::new("/usr/share/prometheus/alertmanager/default.tmpl").exists() {
+        missing("the package prometheus-alertmanager, whose templates are in /usr/share,");
+        return None;
+    }
+    Some(program)
+}
+
 /// Ports for the programs that tests start. The range lies below the ephemeral ports, so that no outgoing connection
 /// can take a port before the program binds it.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;

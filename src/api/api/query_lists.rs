@@ -163,7 +163,7 @@ pub(super) fn answer(queries: &Queries, tenant: Option<&TenantId>, question: &Qu
 pub(super) fn answer_peer(queries: &Queries, request: &[u8]) -> Result<Bytes, String> {
     let (tenant, question): (Option<String>, Question) =
         serde_json::from_slice(request).map_err(|e| format!("read a question about queries: {e}"))?;
-    let tenant = tenant.as_deref().map(TenantId::one_or_union).transpose()?;
+    let tenant = tenant.as_deref().map(TenantId::from_peer).transpose()?;
     Ok(json!(answer(queries, tenant.as_ref(), &question)).to_string().into())
 }
 

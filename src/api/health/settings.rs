@@ -74,6 +74,7 @@ fn shared_settings(config: &LiveConfig) -> HashMap<String, u64> {
         .chain(zone)
         .chain(work_of(&config.reloaded().config).into_iter().filter(|_| is_ruler).map(|key| (key, String::new())))
         .chain([("remote_write".to_owned(), config.reloaded().config.scraping.remote_write.summary())])
+        .chain([("remote_read".to_owned(), config.reloaded().config.scraping.remote_read.summary())])
         .chain([("overrides".to_owned(), config.overrides_summary())]);
     values.map(|(key, value)| (key, xxh3_64(value.as_bytes()))).collect()
 }

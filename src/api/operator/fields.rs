@@ -12,9 +12,10 @@ pub(super) type Fields = Map<String, Value>;
 /// the kind, the name and the key.
 pub(super) type Lookup<'a> = &'a mut dyn FnMut(&str, &str, &str) -> Result<Option<String>, String>;
 
-const RENAMED: [(&str, &str); 11] = [
+const RENAMED: [(&str, &str); 12] = [
     ("alertRelabelings", "alert_relabel_configs"),
     ("bearerTokenSecret", "bearer_token"),
+    ("dockerSwarmSDConfigs", "dockerswarm_sd_configs"),
     ("interval", "scrape_interval"),
     ("keySecret", "key"),
     ("metricRelabelings", "metric_relabel_configs"),

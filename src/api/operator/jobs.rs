@@ -12,7 +12,7 @@ use super::fields::{Fields, Lookup, take, translate};
 use super::relabelling::{KUBELET_LABELS, KUBELET_PORTS, Rules};
 use super::selector::Selector;
 use crate::config::Config;
-use crate::config::discovery::KubernetesRole;
+use crate::config::discovery::{DockerConfig, KubernetesRole, SwarmConfig};
 use crate::config::environment::process_variable;
 use crate::config::http::within;
 use crate::config::relabel::{Relabel, RelabelAction};
@@ -200,14 +200,12 @@ impl Monitor<'_> {
 
     /// The error says what the job would do.
     fn confine(&self, job: &mut ScrapeConfig) -> Result<(), String> {
-        if job.docker_sd_configs.iter().any(|source| !matches!(source.daemon(), Ok((_, None)))) {
+        let dockers = job.docker_sd_configs.iter().map(DockerConfig::daemon);
+        let mut daemons = dockers.chain(job.dockerswarm_sd_configs.iter().map(SwarmConfig::daemon));
+        if daemons.any(|daemon| !matches!(daemon, Ok((_, None)))) {
             return Err("use a socket of the node".into());
         }
-        if job
-            .ec2_sd_configs
-            .iter()
-            .any(|source| source.access_key.is_empty() || source.region.is_empty() || !source.profile.is_empty())
-        {
+        if job.ec2_sd_configs.iter().any(|source| source.login().uses_the_node()) {
             return Err("use the node's AWS settings: set region, accessKey and secretKey".into());
         }
         if job.consul_sd_configs.iter().any(|source| source.token.0.is_empty())

@@ -36,6 +36,7 @@ fn only_a_trusted_namespace_uses_what_the_node_has() {
         (Kind::ScrapeConfig, "kubernetesSDConfigs: [{role: Pod, kubeconfigFile: /k}]"),
         (Kind::ScrapeConfig, "kubernetesSDConfigs: [{role: Node}]"),
         (Kind::ScrapeConfig, "dockerSDConfigs: [{host: 'unix:///docker.sock'}]"),
+        (Kind::ScrapeConfig, "dockerSwarmSDConfigs: [{host: 'unix:///docker.sock', role: nodes}]"),
         (Kind::ScrapeConfig, "ec2SDConfigs: [{region: a, roleARN: b}]"),
     ] {
         assert_eq!(job(kind, "platform", spec).err(), None, "{spec}");

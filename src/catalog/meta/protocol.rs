@@ -191,6 +191,12 @@ pub const WIDTHS: u32 = 14;
 /// History may go through the shards' logs, and one flush may hold many windows.
 #[doc(hidden)]
 pub const LOGGED_HISTORY: u32 = 14;
+/// An Alertmanager configuration may have the kinds of receivers that follow WeChat's.
+#[doc(hidden)]
+pub const MORE_RECEIVERS: u32 = 14;
+/// Relabelling moves series to the tenant in `__meta_tenant_id`.
+#[doc(hidden)]
+pub const MOVED_SERIES: u32 = 14;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

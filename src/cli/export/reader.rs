@@ -6,10 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, ensure};
+use anyhow::anyhow;
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use prost::Message;
 use reqwest::Method;
 use serde::Deserialize;
 use tokio::runtime::Runtime;
@@ -17,24 +16,16 @@ use tokio::runtime::Runtime;
 use crate::cli::query::time;
 use crate::cli::server::RetryingClient;
 use crate::env::work::WaitFor;
-use crate::ingest::decode::{DecodeLimits, Decoder, WriteProtocol};
-use crate::model::{Batch, Columns, Labels, MatchOp, Matcher, SeriesRow, TenantId, TimeRange};
+use crate::model::{Columns, Labels, Matcher, TimeRange};
 use crate::promql::source::{SelectRequest, Source};
-use crate::proto::prometheus as wire;
 use crate::query::evaluation::offline::TableSource;
 use crate::query::lookups::export::{NextSamples, Position, RollupPage};
+use crate::query::servers::answer::{decode_samples, request_body};
 use crate::transfer::Series;
 
 pub(super) enum Reader<'a> {
     Node(RetryingClient<'a>),
     Bucket(Box<TableSource>, &'a Runtime),
-}
-
-/// A `ReadResponse` whose results are not decoded. Each has the layout of a write request.
-#[derive(Message)]
-struct EncodedResults {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    results: Vec<Bytes>,
 }
 
 #[derive(Deserialize)]
@@ -111,47 +102,8 @@ fn remote_read(
     matchers: &[Matcher],
     slice: TimeRange,
 ) -> anyhow::Result<Vec<(Labels, Columns)>> {
-    let matcher = |m: &Matcher| {
-        let kind = match m.op {
-            MatchOp::Equal => wire::label_matcher::Type::Eq,
-            MatchOp::NotEqual => wire::label_matcher::Type::Neq,
-            MatchOp::Regex => wire::label_matcher::Type::Re,
-            MatchOp::NotRegex => wire::label_matcher::Type::Nre,
-        };
-        wire::LabelMatcher { r#type: kind.into(), name: m.name.to_string(), value: m.value.to_string() }
-    };
-    let (start_timestamp_ms, end_timestamp_ms, matchers) =
-        (slice.start, slice.end, matchers.iter().map(matcher).collect());
-    let queries = vec![wire::Query { start_timestamp_ms, end_timestamp_ms, matchers, hints: None }];
-    let request = wire::ReadRequest { queries, ..wire::ReadRequest::default() };
-    let body = snap::raw::Encoder::new().compress_vec(&request.encode_to_vec())?;
+    let body = request_body(matchers, slice, &[])?;
     // An export has the series as they are stored, like one from the bucket.
-    let response = client.send(Method::POST, "read?external_labels=false", body.into())?;
-    let response =
-        snap::raw::Decoder::new().decompress_vec(&response).context("the response is not that of remote read")?;
-    let result = EncodedResults::decode(Bytes::from(response))?.results.pop().unwrap_or_default();
-    let (mut decoder, limits) = (Decoder::default(), DecodeLimits::for_body_size(u32::MAX as usize / 2));
-    decoder.decode_message(WriteProtocol::V1, &result, &TenantId::anonymous(), &limits)?;
-    ensure!(
-        decoder.rejected.is_empty(),
-        "the node returned invalid series ({}): export with --bucket",
-        decoder.rejected
-    );
-    let series = |row: &SeriesRow| {
-        Some((Labels::from_canonical(decoder.batch.labels_of(row))?, columns_of(&decoder.batch, row)))
-    };
-    Ok(decoder.batch.series.iter().filter_map(series).collect())
-}
-
-/// Merges the floats and histograms of a series, each of which are in time order.
-fn columns_of(batch: &Batch, row: &SeriesRow) -> Columns {
-    let (mut columns, mut histograms) = (Columns::default(), batch.histograms_of(row).iter().peekable());
-    for float in batch.samples_of(row) {
-        while let Some(histogram) = histograms.next_if(|histogram| histogram.t < float.t) {
-            columns.push_histogram(histogram.t, histogram.h.clone());
-        }
-        columns.push_float(float.t, float.v);
-    }
-    histograms.for_each(|histogram| columns.push_histogram(histogram.t, histogram.h.clone()));
-    columns
+    let response = client.send(Method::POST, "read?external_labels=false&resolution=raw", body.into())?;
+    decode_samples(&response).map_err(|e| anyhow!("the node's answer cannot be read: {e}: export with --bucket"))
 }

@@ -141,7 +141,7 @@ impl AutomaticImport<'_> {
         let path = format!("admin/imports/{}", source.id());
         let is_done = || client.data::<Registration>(Method::GET, &path).map(|state| state.is_done);
         if !is_done()? {
-            match import(client, source, false, self.memory.clone(), report) {
+            match import(client, source, None, self.memory.clone(), report) {
                 Ok((counts, _)) => log_losses(&source.name(), &[counts.counted_losses(), counts.problems].concat()),
                 // `metrolith import` was faster.
                 Err(e) if !is_temporary(&e) && is_done()? => {}

@@ -59,6 +59,8 @@ pub(super) struct ImportCounts {
     pub conflicting: u64,
     /// Series that an added or overwritten label made equal to another.
     merged: u64,
+    /// Series that `--relabel` made equal to another, or left without a name.
+    pub misnamed: u64,
     /// Warnings about the source.
     pub problems: Vec<String>,
     /// Whether damaged chunks or invalid lines were left out.
@@ -71,6 +73,7 @@ impl ImportCounts {
         (self.too_old, self.too_new) = (self.too_old + other.too_old, self.too_new + other.too_new);
         (self.conflicting, self.merged) = (self.conflicting + other.conflicting, self.merged + other.merged);
         (self.hours, self.stored_hours) = (self.hours + other.hours, self.stored_hours + other.stored_hours);
+        self.misnamed += other.misnamed;
         self.partly_stored_hours += other.partly_stored_hours;
         self.problems.extend_from_slice(&other.problems);
         self.is_incomplete |= other.is_incomplete;
@@ -100,6 +103,7 @@ impl ImportCounts {
             (self.too_new, "samples in the future were left out"),
             (self.conflicting, "samples were left out because the source has another value for their series and time"),
             (self.merged, "series were merged with others"),
+            (self.misnamed, "series lose their name or become equal to another by --relabel (see the warnings)"),
             (self.partly_stored_hours, "hourly rollups were left out because the tenant has a part of their hour"),
         ];
         counted.iter().filter(|(n, _)| *n > 0).map(|(n, what)| format!("{n} {what}")).collect()

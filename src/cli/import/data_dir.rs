@@ -22,7 +22,8 @@ use crate::node::survivor::{SavedShard, Survivor};
 use crate::recovery::messages::Settings;
 
 pub(super) fn import_all(args: &Args, client: &RetryingClient<'_>) -> anyhow::Result<()> {
-    let changes_series = !(args.labels.is_empty() && args.replica_labels.is_empty() && args.dropped_labels.is_empty());
+    let keeps_labels = args.labels.is_empty() && args.replica_labels.is_empty() && args.dropped_labels.is_empty();
+    let changes_series = !keeps_labels || args.relabel.is_some();
     ensure!(
         args.server.tenant.is_none() && !changes_series,
         "a node's data directory keeps its tenants and labels: omit those flags"

@@ -16,7 +16,8 @@ use anyhow::{Context, bail, ensure};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::blocks::BlockUploader;
-use super::source::{EachSeries, ImportSource, SourceSummary, Tally, id_of, with_defaults};
+use super::naming::Naming;
+use super::source::{EachSeries, ImportSource, SourceSummary, Tally, id_of};
 use super::{Args, FileFormat};
 use crate::block::order;
 use crate::cli::units;
@@ -36,7 +37,7 @@ pub(super) struct DumpFile {
     path: PathBuf,
     size: u64,
     format: Format,
-    labels: Labels,
+    naming: Naming,
     id: String,
 }
 
@@ -98,9 +99,9 @@ impl DumpFile {
             Format::Native => "native",
             Format::Csv(_) => args.csv_format.as_deref().unwrap_or_default(),
         };
-        let labels = args.default_labels();
-        let id = id_of(&["file", &format!("{hash:032x}"), kind, labels.canonical()]);
-        Ok(Self { path: path.to_owned(), size: metadata.len(), format, labels, id })
+        let naming = args.naming();
+        let id = id_of(&["file", &format!("{hash:032x}"), kind, &naming.id()]);
+        Ok(Self { path: path.to_owned(), size: metadata.len(), format, naming, id })
     }
 
     /// Decodes the file, calling `each` with a series' labels, some of its samples and the fraction of the file read so
@@ -113,7 +114,8 @@ impl DumpFile {
         let mut input = decompressed(CountedFile(File::open(&self.path)?, &read))?;
         let options = Options::default();
         let report = dump::decode(&self.format, &self.name(), &mut input, &options, &mut |labels, samples| {
-            failure = each(&with_defaults(labels, &self.labels), samples, read.get() as f64 / self.size as f64).err();
+            let done = read.get() as f64 / self.size as f64;
+            failure = self.naming.apply(labels).and_then(|labels| each(&labels, samples, done).err());
             if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         failure.map_or(Ok(()), Err)?;

@@ -24,7 +24,7 @@ pub(super) fn find(
     memory: Memory,
 ) -> anyhow::Result<Vec<FiringAlert>> {
     let takes = |labels: &Labels| [ALERTS, ALERTS_FOR_STATE].contains(&labels.metric());
-    let subset = Subset { takes: Some(&takes), memory, spare_bytes: 0 };
+    let subset = Subset { takes: Some(&takes), memory, ..Subset::default() };
     let mut newest: BTreeMap<Labels, (i64, f64)> = BTreeMap::new();
     for source in sources.iter().filter(|source| !range.is_empty() && source.newest_ms() >= range.start) {
         source.peek(&subset, range, &mut |Series { labels, samples }| {

@@ -15,9 +15,9 @@ use anyhow::{Context, anyhow, ensure};
 use super::Args;
 use super::blocks::BlockUploader;
 use super::dumps::{CountedFile, scan};
-use super::source::{ImportSource, SourceSummary, Tally, id_of, with_defaults};
+use super::naming::Naming;
+use super::source::{ImportSource, SourceSummary, Tally, id_of};
 use crate::block::RollupSeries;
-use crate::model::Labels;
 use crate::model::cold::ColdSort;
 use crate::model::labels::series_hash;
 use crate::transfer::decompressed;
@@ -31,7 +31,7 @@ const START_BYTES: u64 = 1 << 20;
 pub(super) struct RollupFile {
     path: PathBuf,
     size: u64,
-    labels: Labels,
+    naming: Naming,
     id: String,
 }
 
@@ -55,10 +55,9 @@ pub(super) fn companions(path: &Path) -> std::io::Result<Vec<PathBuf>> {
 
 impl RollupFile {
     pub(super) fn open(args: &Args, path: &Path) -> anyhow::Result<Self> {
-        let (labels, (hash, ..)) =
-            (args.default_labels(), scan(path).with_context(|| format!("read {}", path.display()))?);
-        let id = id_of(&["rollups", &format!("{hash:032x}"), labels.canonical()]);
-        Ok(Self { path: path.to_owned(), size: std::fs::metadata(path)?.len(), labels, id })
+        let (naming, (hash, ..)) = (args.naming(), scan(path).with_context(|| format!("read {}", path.display()))?);
+        let id = id_of(&["rollups", &format!("{hash:032x}"), &naming.id()]);
+        Ok(Self { path: path.to_owned(), size: std::fs::metadata(path)?.len(), naming, id })
     }
 
     /// Calls `each` with every line and the fraction of the file read so far.
@@ -93,6 +92,7 @@ impl ImportSource for RollupFile {
     fn summary(&self) -> anyhow::Result<SourceSummary> {
         let mut tally = Tally::default();
         self.decode(|RollupSeries { labels, hours, .. }, _| {
+            let Some(labels) = self.naming.apply(&labels) else { return Ok(()) };
             hours.iter().for_each(|hour| tally.add(&labels, hour.span(), hour.samples().into()));
             Ok(())
         })?;
@@ -104,9 +104,9 @@ impl ImportSource for RollupFile {
         let (mut origins, mut merged) = (HashMap::new(), HashSet::new());
         self.decode(|series, done| {
             report(done);
-            let labels = with_defaults(&series.labels, &self.labels);
+            let Some(labels) = self.naming.apply(&series.labels) else { return Ok(()) };
             let [before, after] = [&series.labels, &labels].map(|labels| series_hash("", labels.canonical()));
-            if !self.labels.is_empty() && *origins.entry(after).or_insert(before) != before {
+            if !self.naming.defaults.is_empty() && *origins.entry(after).or_insert(before) != before {
                 merged.insert(before);
             }
             uploader.push_rollup(&RollupSeries { labels, ..series })

@@ -25,6 +25,7 @@ use tokio::runtime::Runtime;
 
 use super::Args;
 use super::blocks::BlockUploader;
+use super::naming::Naming;
 use super::source::{EachSeries, ImportSource, SourceSummary, id_of};
 use crate::cli::columns::printable;
 use crate::env::work::WaitFor;
@@ -140,8 +141,8 @@ pub(super) fn sources<'a>(
         let (directory, meta) = (found[block.index].directory.clone(), candidates[block.index].meta.clone());
         let labels =
             block.labels.to_builder().retain(|name| !args.dropped_labels.iter().any(|dropped| dropped == name)).build();
-        let (location, defaults) = (Rc::clone(&location), args.default_labels());
-        BlockSource { location, directory, meta, labels, defaults, ranges: block.ranges, runtime }
+        let (location, naming) = (Rc::clone(&location), args.naming());
+        BlockSource { location, directory, meta, labels, naming, ranges: block.ranges, runtime }
     };
     let mut sources: Vec<Box<dyn ImportSource>> = selected.into_iter().map(|b| Box::new(source(b)) as _).collect();
     for (standby, preferred) in standbys {
@@ -155,7 +156,7 @@ pub(super) fn sources<'a>(
     if let Some(files) = head {
         let floor =
             found.iter().filter(|block| block.is_in_order).map(|block| block.candidate.meta.range.end + 1).max();
-        sources.push(Box::new(HeadSource::new(place, files, floor.unwrap_or(i64::MIN), args.default_labels())?));
+        sources.push(Box::new(HeadSource::new(place, files, floor.unwrap_or(i64::MIN), args.naming())?));
     }
     Ok(sources)
 }
@@ -218,8 +219,7 @@ struct BlockSource<'a> {
     meta: BlockMeta,
     /// The block's external labels. They are set on every series, overwriting labels of the same name.
     labels: Labels,
-    /// The labels of `--label`. They are set only on the series that lack them.
-    defaults: Labels,
+    naming: Naming,
     /// The times to import, ascending.
     ranges: Vec<TimeRange>,
     runtime: &'a Runtime,
@@ -277,7 +277,25 @@ impl BlockSource<'_> {
     /// Opens the block, which stays readable until its download, if any, is dropped.
     fn open(&self, report: &mut dyn FnMut(f64)) -> anyhow::Result<(TsdbBlock, Option<Download>)> {
         let (dir, download) = self.fetch(report)?;
-        Ok((TsdbBlock::open(&dir, &self.labels, &self.defaults)?, download))
+        Ok((self.open_in(&dir, &Subset::default())?, download))
+    }
+
+    fn open_in(&self, dir: &Path, subset: &Subset<'_>) -> Result<TsdbBlock, transfer::Error> {
+        self.naming.within(subset, |subset| TsdbBlock::open_subset(dir, &self.labels, &self.naming.defaults, subset))
+    }
+
+    /// What the rules leave of the block. Only its series can tell, so it is downloaded and read.
+    fn relabelled_summary(&self, mut whole: SourceSummary) -> anyhow::Result<SourceSummary> {
+        let (block, _download) = self.open(&mut |_| ())?;
+        (whole.series, whole.metrics) = (block.series_count() as u64, Some(block.metric_names()));
+        if self.meta.resolution_ms == 0 && whole.series < self.meta.series {
+            whole.samples = 0;
+            block.read(whole.range, &mut |series| {
+                whole.samples += series.samples.len() as u64;
+                ControlFlow::Continue(())
+            })?;
+        }
+        Ok(whole)
     }
 
     /// Returns a local directory with the block.
@@ -330,7 +348,7 @@ impl ImportSource for BlockSource<'_> {
 
     fn id(&self) -> String {
         let ranges: Vec<String> = self.ranges.iter().map(|range| format!("{}..{}", range.start, range.end)).collect();
-        id_of(&["tsdb", &self.meta.ulid, self.labels.canonical(), self.defaults.canonical(), &ranges.join(",")])
+        id_of(&["tsdb", &self.meta.ulid, self.labels.canonical(), &self.naming.id(), &ranges.join(",")])
     }
 
     fn weight(&self) -> u64 {
@@ -345,7 +363,7 @@ impl ImportSource for BlockSource<'_> {
         let (bytes, metrics) = match &*self.location {
             Location::Local(dir) => {
                 let dir = dir.join(&self.directory);
-                let metrics = TsdbBlock::open(&dir, &self.labels, &self.defaults)?.metric_names();
+                let metrics = self.open_in(&dir, &Subset::default())?.metric_names();
                 let chunks = std::fs::read_dir(dir.join("chunks"))?.map(|entry| entry?.metadata());
                 let sizes =
                     chunks.chain([std::fs::metadata(dir.join("index"))]).map(|file| file.map(|file| file.len()));
@@ -357,13 +375,14 @@ impl ImportSource for BlockSource<'_> {
         };
         let range = self.ranges.iter().copied().reduce(|first, last| TimeRange::new(first.start, last.end));
         let (range, series, samples) = (range.unwrap_or(self.meta.range), self.meta.series, self.meta.samples);
-        Ok(SourceSummary { range, series, samples, bytes, metrics, problems: Vec::new() })
+        let whole = SourceSummary { range, series, samples, bytes, metrics, problems: Vec::new() };
+        if self.naming.rules.is_some() { self.relabelled_summary(whole) } else { Ok(whole) }
     }
 
     fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()> {
         let (dir, _download) = self.fetch(report)?;
         passes::copy_all(uploader, report, |subset, uploader, report| {
-            let (name, block) = (&self.meta.ulid, TsdbBlock::open_subset(&dir, &self.labels, &self.defaults, subset)?);
+            let (name, block) = (&self.meta.ulid, self.open_in(&dir, subset)?);
             uploader.counts.add_merged(name, block.merged_series());
             copy_series(
                 name,
@@ -378,7 +397,7 @@ impl ImportSource for BlockSource<'_> {
 
     fn peek(&self, subset: &Subset<'_>, range: TimeRange, each: &mut EachSeries<'_>) -> anyhow::Result<()> {
         let (dir, _download) = self.fetch(&mut |_| ())?;
-        let block = TsdbBlock::open_subset(&dir, &self.labels, &self.defaults, subset)?;
+        let block = self.open_in(&dir, subset)?;
         for part in self.ranges.iter().filter_map(|own| own.intersection(range)) {
             block.read(part, each)?;
         }

@@ -18,6 +18,8 @@ use super::http::{Expandable, Secret, without_login};
 use super::inline::{expand_http, with_defaults, with_http_config};
 use crate::model::cold::CollectTree;
 pub use machines::{DockerConfig, Ec2Config};
+#[doc(hidden)]
+pub use machines::{Filter, SwarmConfig, SwarmRole};
 
 /// One source of targets.
 #[derive(Debug, Clone, PartialEq)]
@@ -30,6 +32,10 @@ pub enum SourceConfig {
     Consul(Box<ConsulConfig>),
     Docker(Box<DockerConfig>),
     Ec2(Box<Ec2Config>),
+    #[doc(hidden)]
+    Swarm(Box<SwarmConfig>),
+    #[doc(hidden)]
+    Prometheus(Box<PrometheusSdConfig>),
 }
 
 /// A fixed list of targets. Files and HTTP discovery have the same format.
@@ -62,6 +68,18 @@ with_http_config! {
         /// Also the timeout of a request.
         #[serde(deserialize_with = "duration")]
         pub refresh_interval: Duration = Duration::from_secs(60),
+    }
+}
+
+with_http_config! {
+    /// The targets that a Prometheus has discovered for one of its jobs, and drops.
+    #[doc(hidden)] pub struct PrometheusSdConfig {
+        /// The URL below which `/api/v1` lies.
+        pub url: Secret,
+        pub job: String,
+        /// Also the timeout of a request.
+        #[serde(deserialize_with = "duration")]
+        pub refresh_interval: Duration = Duration::from_secs(30),
     }
 }
 
@@ -196,6 +214,8 @@ impl SourceConfig {
             Self::Consul(_) => "consul",
             Self::Docker(_) => "docker",
             Self::Ec2(_) => "ec2",
+            Self::Swarm(_) => "dockerswarm",
+            Self::Prometheus(_) => "prometheus",
         }
     }
 
@@ -210,6 +230,8 @@ impl SourceConfig {
             Self::Consul(config) => origin(config.url()),
             Self::Docker(config) => origin(config.daemon().map(|(url, _)| url)),
             Self::Ec2(config) => config.region.clone(),
+            Self::Swarm(config) => origin(config.daemon().map(|(url, _)| url)),
+            Self::Prometheus(config) => origin(config.targets_url()),
         };
         format!("{} {server}", self.mechanism()).trim_end().to_owned()
     }
@@ -229,6 +251,9 @@ impl SourceConfig {
             Self::Consul(config) => config.validate(),
             Self::Docker(config) => config.validate(),
             Self::Ec2(config) => config.validate(),
+            Self::Swarm(config) => config.validate(),
+            Self::Prometheus(config) if config.job.is_empty() => Err("job is required".into()),
+            Self::Prometheus(config) => config.targets_url().and(config.http_config().validate_strictly()),
         };
         result.map_err(|reason| format!("{}_sd_configs: {reason}", self.mechanism()))
     }
@@ -264,6 +289,15 @@ impl HttpSdConfig {
         let with_login = self.url().ok().filter(|url| url.authority().contains('@'));
         with_login
             .map_or_else(|| self.url.0.clone(), |url| format!("{}://{}", url.scheme(), &url[Position::BeforeHost..]))
+    }
+}
+
+impl PrometheusSdConfig {
+    pub fn targets_url(&self) -> Result<Url, String> {
+        let mut url = http_url(&self.url.0).ok_or("url: expected a URL such as http://prometheus:9090")?;
+        url.set_path(&format!("{}/api/v1/targets", url.path().trim_end_matches('/')));
+        url.query_pairs_mut().append_pair("scrapePool", &self.job);
+        Ok(url)
     }
 }
 
@@ -354,6 +388,11 @@ impl<'a> Expandable<'a> {
 
     pub(super) fn http_sd(&mut self, config: &'a mut HttpSdConfig) {
         self.texts.push(&mut config.url.0);
+        expand_http!(config, self);
+    }
+
+    pub(super) fn prometheus_sd(&mut self, config: &'a mut PrometheusSdConfig) {
+        self.texts.extend([&mut config.url.0, &mut config.job]);
         expand_http!(config, self);
     }
 

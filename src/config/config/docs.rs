@@ -69,9 +69,9 @@ other [service discovery](discovery.md), `scheme`, `path_prefix`, `timeout`, `re
 Labels added to outgoing alerts and [samples](sending.md#external-labels) that do not already have them: a map from name to value.
 [Federation and remote read](api.md#federation-and-remote-read) add them too.
 
-## global, scrape_configs, scrape_config_files, remote_write, otlp
+## global, scrape_configs, scrape_config_files, remote_write, remote_read, otlp
 
-As in Prometheus, so the file may be a `prometheus.yml`: see [scraping](scraping.md), [sending](sending.md) and [OTLP](otlp.md).
+As in Prometheus, so the file may be a `prometheus.yml`: see [scraping](scraping.md), [sending](sending.md), [other servers](servers.md) and [OTLP](otlp.md).
 ";
 
 /// Renders the complete page.

@@ -93,6 +93,8 @@ macro_rules! with_discovery {
                 pub consul_sd_configs: Vec<$crate::config::discovery::ConsulConfig>,
                 pub docker_sd_configs: Vec<$crate::config::discovery::DockerConfig>,
                 pub ec2_sd_configs: Vec<$crate::config::discovery::Ec2Config>,
+                #[doc(hidden)] pub dockerswarm_sd_configs: Vec<$crate::config::discovery::SwarmConfig>,
+                #[doc(hidden)] pub prometheus_sd_configs: Vec<$crate::config::discovery::PrometheusSdConfig>,
             }
         }
 
@@ -111,6 +113,8 @@ macro_rules! with_discovery {
                 sources.extend(self.consul_sd_configs.iter().cloned().map(Box::new).map(SourceConfig::Consul));
                 sources.extend(self.docker_sd_configs.iter().cloned().map(Box::new).map(SourceConfig::Docker));
                 sources.extend(self.ec2_sd_configs.iter().cloned().map(Box::new).map(SourceConfig::Ec2));
+                sources.extend(self.dockerswarm_sd_configs.iter().cloned().map(Box::new).map(SourceConfig::Swarm));
+                sources.extend(self.prometheus_sd_configs.iter().cloned().map(Box::new).map(SourceConfig::Prometheus));
                 sources
             }
         }
@@ -142,6 +146,8 @@ macro_rules! expand_discovery {
         $section.consul_sd_configs.iter_mut().for_each(|config| $values.consul(config));
         $section.docker_sd_configs.iter_mut().for_each(|config| $values.docker(config));
         $section.ec2_sd_configs.iter_mut().for_each(|config| $values.ec2(config));
+        $section.dockerswarm_sd_configs.iter_mut().for_each(|config| $values.swarm(config));
+        $section.prometheus_sd_configs.iter_mut().for_each(|config| $values.prometheus_sd(config));
     }};
 }
 

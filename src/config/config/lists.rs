@@ -131,7 +131,8 @@ impl Item for LabelSetLimit {
     }
 }
 
-const TENANT_LABEL: &str = "__meta_tenant_id";
+/// Holds the tenant while a series is relabelled. A rule that changes it moves the series.
+pub const TENANT_LABEL: &str = "__meta_tenant_id";
 
 impl Limits {
     #[doc(hidden)]
@@ -147,19 +148,38 @@ impl Limits {
     /// `metric_relabel_configs` and `drop_labels` as one list. As in Mimir, the former see the tenant in a label.
     #[doc(hidden)]
     pub fn shaping_rules(&self, tenant: &TenantId) -> Vec<Relabel> {
-        let remove =
-            |name: &str| Relabel { action: RelabelAction::LabelDrop, regex: regex::escape(name), ..Relabel::default() };
+        self.rules_ending_with(tenant, removal_of(TENANT_LABEL))
+    }
+
+    /// Like [`Self::shaping_rules`], but a series that they move keeps its new tenant in [`TENANT_LABEL`].
+    #[doc(hidden)]
+    pub fn moving_rules(&self, tenant: &TenantId) -> Vec<Relabel> {
+        let remove_own = Relabel {
+            source_labels: vec![TENANT_LABEL.into()],
+            regex: regex::escape(tenant.as_str()),
+            target_label: TENANT_LABEL.into(),
+            replacement: String::new(),
+            ..Relabel::default()
+        };
+        self.rules_ending_with(tenant, remove_own)
+    }
+
+    fn rules_ending_with(&self, tenant: &TenantId, last: Relabel) -> Vec<Relabel> {
         let mut rules = Vec::from_iter(self.metric_relabel_configs.iter().cloned());
         if !rules.is_empty() {
             // A tenant's name has no `$`.
             let set =
                 Relabel { target_label: TENANT_LABEL.into(), replacement: tenant.to_string(), ..Relabel::default() };
             rules.insert(0, set);
-            rules.push(remove(TENANT_LABEL));
+            rules.push(last);
         }
-        rules.extend(self.drop_labels.iter().map(|name| remove(name)));
+        rules.extend(self.drop_labels.iter().map(|name| removal_of(name)));
         rules
     }
+}
+
+fn removal_of(name: &str) -> Relabel {
+    Relabel { action: RelabelAction::LabelDrop, regex: regex::escape(name), ..Relabel::default() }
 }
 
 #[cfg(test)]

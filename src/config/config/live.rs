@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::api_limits::{self, ApiLimits, LimitValues};
+use super::changes::log_changed_sections;
 use super::docs::{self, SettingDescription};
 use super::federation::strictest_for_queries;
 use super::scrape::Jobs;
@@ -180,6 +181,22 @@ impl LiveConfig {
     #[doc(hidden)]
     pub fn lookback_ms(&self) -> i64 {
         self.query.lookback_delta.as_millis() as i64
+    }
+
+    /// Whether the tenant stands for other servers.
+    #[doc(hidden)]
+    pub fn is_remote(&self, tenant: &TenantId) -> bool {
+        self.0.current.load().loaded.config.scraping.remote_read.replicas.contains_key(tenant)
+    }
+
+    #[doc(hidden)]
+    pub fn has_secondaries(&self, tenant: &TenantId) -> bool {
+        self.0.current.load().loaded.config.scraping.remote_read.secondaries.contains_key(tenant)
+    }
+
+    #[doc(hidden)]
+    pub fn remote_tenants(&self) -> Vec<TenantId> {
+        self.reloaded().config.scraping.remote_read.replicas.keys().cloned().collect()
     }
 
     #[doc(hidden)]
@@ -442,25 +459,8 @@ impl Reload {
         for (setting, to) in to.iter().filter(|(setting, to)| from.get(*setting) != Some(*to)) {
             tracing::info!(setting, from = from.get(setting), to, "a setting has changed");
         }
-        let tenants: BTreeSet<&TenantId> = old.overrides.keys().chain(new.overrides.keys()).collect_tree();
-        for tenant in tenants.into_iter().filter(|tenant| old.limits_of(tenant) != new.limits_of(tenant)) {
-            let [from, to] = [old, new].map(|config| values_of(&mut config.limits_of(tenant).clone()));
-            for (limit, to) in to.iter().filter(|(limit, to)| from.get(*limit) != Some(*to)) {
-                tracing::info!(%tenant, limit, from = from.get(limit), to, "the limits of a tenant have changed");
-            }
-        }
+        log_changed_sections(old, new);
         unapplied.retain(|setting, value| to.get(setting) != Some(value));
-        // `values_of` lists only scalar settings, so compare the maps and nested structs separately.
-        let structured = [
-            ("alerting", old.alerting != new.alerting),
-            ("external_labels", old.external_labels != new.external_labels),
-            ("otlp", old.otlp != new.otlp),
-            ("scrape_configs", old.scraping.jobs != new.scraping.jobs),
-            ("remote_write", old.scraping.remote_write != new.scraping.remote_write),
-        ];
-        for (setting, _) in structured.into_iter().filter(|(_, has_changed)| *has_changed) {
-            tracing::info!(setting, "a setting has changed");
-        }
         let needs_restart: Vec<&str> = unapplied.keys().map(String::as_str).collect();
         if !needs_restart.is_empty() {
             let settings = needs_restart.join(", ");

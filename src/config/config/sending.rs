@@ -16,7 +16,7 @@ use super::aws::AwsLogin;
 use super::de::duration;
 use super::discovery::http_url;
 use super::environment::Variables;
-use super::http::{Expandable, Secret, within};
+use super::http::{Expandable, Header, Secret, within};
 use super::inline::{expand_http, with_defaults, with_http_config};
 use super::relabel::{NameScheme, Relabel};
 use super::section::section;
@@ -183,12 +183,7 @@ impl RemoteWrite {
         if config.tenant.is_empty() {
             config.tenant = tenant.to_string();
         }
-        for (name, value) in std::mem::take(&mut config.headers) {
-            // A tenant's name would be hidden wherever it occurs in an error.
-            let is_secret = !name.eq_ignore_ascii_case("x-scope-orgid");
-            let header = config.http_headers.entry(name).or_default();
-            if is_secret { header.secrets.push(value) } else { header.values.push(value.0) }
-        }
+        add_headers(std::mem::take(&mut config.headers), &mut config.http_headers);
         config.validate()?;
         if config.name.is_empty() {
             let url = config.shown_url();
@@ -201,6 +196,16 @@ impl RemoteWrite {
         config.key = config.position_key();
         self.destinations.push(Arc::new(config));
         Ok(())
+    }
+}
+
+/// Adds the `headers` of an entry to its `http_headers`.
+pub(super) fn add_headers(headers: BTreeMap<String, Secret>, all: &mut BTreeMap<String, Header>) {
+    for (name, value) in headers {
+        // A tenant's name would be hidden wherever it occurs in an error.
+        let is_secret = !name.eq_ignore_ascii_case("x-scope-orgid");
+        let header = all.entry(name).or_default();
+        if is_secret { header.secrets.push(value) } else { header.values.push(value.0) }
     }
 }
 

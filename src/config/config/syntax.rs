@@ -68,8 +68,10 @@ pub(super) fn unknown_field_message(field: &str, has_value: bool, known: &[&str]
     let discoveries: Vec<&str> = known.iter().copied().filter(is_discovery).collect();
     if is_discovery(&field) && !discoveries.is_empty() {
         return format!(
-            "{field} is not supported, only {}. Have a script list these targets at a URL or in a file, and use \
-             http_sd_configs or file_sd_configs (docs/discovery.md#other-systems)",
+            "{field} is not supported, only {}. Let a Prometheus discover these targets: give it the job \
+             `{{job_name: found, {field}: [...], relabel_configs: [{{action: drop}}]}}`, and put \
+             `prometheus_sd_configs: [{{url: 'http://prometheus:9090', job: found}}]` here \
+             (docs/discovery.md#other-systems)",
             discoveries.join(", ")
         );
     }

@@ -13,6 +13,7 @@ use super::alerting::Alerting;
 use super::environment::{Variables, expand};
 use super::lists::is_list;
 use super::otlp::Otlp;
+use super::remote_read::RawRemoteRead;
 use super::scrape::RawScraping;
 use super::section::SettingsSection;
 use super::sending::RawRemoteWrite;
@@ -152,7 +153,7 @@ struct RawSetting {
 }
 
 /// The top-level keys that are neither a setting nor a section of settings.
-const STRUCTURED_KEYS: [&str; 8] = [
+const STRUCTURED_KEYS: [&str; 9] = [
     "overrides",
     "alerting",
     "external_labels",
@@ -161,10 +162,11 @@ const STRUCTURED_KEYS: [&str; 8] = [
     "scrape_config_files",
     "otlp",
     "remote_write",
+    "remote_read",
 ];
 
 /// The top-level keys with an effect that Prometheus has too, some of them in `global`.
-const PROMETHEUS_KEYS: [&str; 10] = [
+const PROMETHEUS_KEYS: [&str; 11] = [
     "global",
     "evaluation_interval",
     "external_labels",
@@ -175,12 +177,12 @@ const PROMETHEUS_KEYS: [&str; 10] = [
     "scrape_config_files",
     "otlp",
     "remote_write",
+    "remote_read",
 ];
 
 /// How the warning goes on, for the sections of a prometheus.yml that have no effect.
 fn advice_for_ignored(section: &str) -> Option<&'static str> {
     Some(match section {
-        "remote_read" => ": queries read only what is stored here, so bring other data in with `metrolith import`",
         "storage" => " except for its retention: set limits.out_of_order_time_window",
         "tracing" | "runtime" => ": remove it",
         _ => return None,
@@ -230,6 +232,7 @@ impl RawConfig {
             "external_labels" => self.external_labels = syntax::value(entry)?,
             "otlp" => self.otlp = syntax::value(entry)?,
             "remote_write" => self.scraping.remote_write = RawRemoteWrite::read(entry),
+            "remote_read" => self.scraping.remote_read = RawRemoteRead::read(entry),
             "global" => self.scraping.global = syntax::value(entry)?,
             "scrape_configs" => self.scraping.jobs = syntax::items(entry)?,
             "scrape_config_files" => self.scraping.files = syntax::items(entry)?,

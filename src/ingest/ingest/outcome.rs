@@ -190,6 +190,11 @@ impl Rejections {
         }
     }
 
+    /// Says whose rejections these are, in a request that has reached several tenants.
+    pub(crate) fn name_tenant(&mut self, tenant: &TenantId) {
+        self.first.iter_mut().for_each(|(_, example)| example.insert_str(0, &format!("in tenant {tenant}: ")));
+    }
+
     pub fn clear(&mut self) {
         *self = Self::default();
     }

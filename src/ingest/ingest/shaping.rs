@@ -3,11 +3,13 @@
 //! The rules run once for a series. Their result is kept as an *edit*, which most series share with many others.
 //!
 //! *Invariants:* a batch is shaped once, because rules need not be idempotent. Two series that become equal are reported
-//! if they are sent side by side, but not if one succeeds the other, as pods do.
+//! if they are sent side by side, but not if one succeeds the other, as pods do. Nor are deltas, which add up.
 //!
-//! *Not here:* the rules (`relabel`), pushed groups (`scrape::internal`), other nodes' series (`arrivals`).
+//! *Not here:* the rules (`relabel`), pushed groups (`scrape::internal`), other nodes' series (`arrivals`),
+//! the series that the rules give to other tenants (`moves`).
 
 mod arrivals;
+mod moves;
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -20,6 +22,7 @@ use hashbrown::{HashMap, HashSet};
 use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock};
 
+use super::deltas::split::is_delta;
 use super::limits::admit::describe;
 use super::outcome::{Reason, WriteOutcome};
 use super::pipeline::Ingest;
@@ -29,6 +32,8 @@ use crate::model::labels::{LabelBounds, LabelIter, SeriesHasher, push_canonical}
 use crate::model::{Batch, Labels, NodeId, SeriesRow, TenantId};
 use crate::problems::kinds;
 use crate::relabel::Relabeller;
+use moves::NewTenants;
+pub use moves::{MovedSeries, Rights};
 
 /// A series that is not sent between two sweeps is forgotten.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
@@ -58,6 +63,7 @@ struct Known {
     is_used: AtomicBool,
     /// A series that came later has the same result.
     has_rival: AtomicBool,
+    is_delta: bool,
 }
 
 #[derive(Default)]
@@ -121,6 +127,7 @@ struct Shaper {
 pub struct Shaping {
     tenants: Mutex<Map<TenantId, Arc<Shaper>>>,
     swept_at: Mutex<Duration>,
+    new_tenants: NewTenants,
 }
 
 impl Shaping {
@@ -132,7 +139,7 @@ impl Shaping {
         if let Some(shaper) = tenants.get(tenant).filter(|shaper| is_current(&shaper.limits)) {
             return Ok(Arc::clone(shaper));
         }
-        let (rules, hasher) = (Relabeller::new(&limits.shaping_rules(tenant))?, SeriesHasher::new(tenant.as_str()));
+        let (rules, hasher) = (Relabeller::new(&limits.moving_rules(tenant))?, SeriesHasher::new(tenant.as_str()));
         let changes_labels = limits.shaping_rules(tenant).iter().any(|rule| rule.changes_labels());
         let (results, positions) = (RwLock::default(), Mutex::default());
         let shaper = Arc::new(Shaper { limits, rules, hasher, results, changes_labels, positions });
@@ -146,6 +153,7 @@ impl Shaping {
             return;
         }
         *self.swept_at.lock() = now;
+        self.new_tenants.sweep(now);
         let all = self.tenants.lock().clone();
         for (tenant, shaper) in all {
             let Results { by_hash, sources, edits, .. } = &mut *shaper.results.write();
@@ -161,9 +169,9 @@ impl Shaping {
 }
 
 impl Ingest {
-    /// Returns what the rules have dropped. It counts as written, so that the sender sees no error.
-    #[doc(hidden)]
-    pub fn shape(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> WriteOutcome {
+    /// Returns what the rules have dropped. It counts as written, so that the sender sees no error. A series that they
+    /// move has its new tenant in a label.
+    fn relabel(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> WriteOutcome {
         let limits = self.config.limits_of(tenant);
         let capacity = MIN_CAPACITY.max(limits.max_global_series_per_user.saturating_mul(2) as usize);
         let shaper = match limits.has_shaping().then(|| self.shaping.shaper(tenant, limits)) {
@@ -216,7 +224,8 @@ impl Shaper {
             known = results.find_all(&batch.series);
         }
         let (mut dropped, mut merged, mut known) = (WriteOutcome::default(), None, known.into_iter());
-        let (Batch { labels, series, .. }, max_labels, mut edited) = (batch, bounds.max_labels, String::new());
+        let (Batch { labels, series, samples, histograms, .. }, max_labels, mut edited) =
+            (batch, bounds.max_labels, String::new());
         series.retain_mut(|row| {
             let (sent, computed) = (&labels[row.labels.start as usize..row.labels.end as usize], &mut None);
             let edit = match known.next().flatten() {
@@ -230,7 +239,8 @@ impl Shaper {
                 }
                 None => {
                     let edit = surplus.remove(&row.hash).unwrap_or_else(|| self.relabel(sent).0);
-                    if matches!(edit, Some(Edit::Set(_))) && merged.is_none() && results.by_hash.len() >= room.series {
+                    let is_uncompared = matches!(edit, Some(Edit::Set(_))) && results.by_hash.len() >= room.series;
+                    if is_uncompared && merged.is_none() && !is_delta((samples, histograms), row) {
                         merged = Labels::from_canonical(sent).zip(Some(false));
                     }
                     computed.insert(edit).as_ref()
@@ -257,19 +267,21 @@ impl Shaper {
 
     /// Relabels new series. Returns the edits for which there is no room.
     fn learn(&self, batch: &Batch, new: Vec<&SeriesRow>, room: &mut Room, now_us: i64) -> Map<u64, Option<Edit>> {
-        let new = Vec::from_iter(new.into_iter().map(|row| (row.hash, self.relabel(batch.labels_of(row)))));
+        let new = Vec::from_iter(new.into_iter().map(|row| (row, self.relabel(batch.labels_of(row)))));
         let (results, mut surplus) = (&mut *self.results.write(), Map::default());
         // Asked under the lock: writes that each fit into the tables can double them together.
         if room.memory.admit(results.growth_bytes(new.len()), Need::Growth).is_err() {
             room.series = room.series.min(results.by_hash.len());
         }
-        for (hash, (edit, result)) in new {
+        for (row, (edit, result)) in new {
+            let (hash, is_delta) = (row.hash, is_delta((&batch.samples, &batch.histograms), row));
             if results.by_hash.len() >= room.series || results.by_hash.contains_key(&hash) {
                 surplus.insert(hash, edit);
                 continue;
             }
             if !matches!(edit, Some(Edit::Drop)) {
-                results.rivals(hash, result).for_each(|rival| rival.has_rival.store(true, Relaxed));
+                let rivals = results.rivals(hash, result).filter(|rival| !(is_delta && rival.is_delta));
+                rivals.for_each(|rival| rival.has_rival.store(true, Relaxed));
             }
             if matches!(edit, Some(Edit::Set(_))) {
                 results.sources.insert(result, hash);
@@ -278,7 +290,7 @@ impl Shaper {
             results.newest_us = now_us.max(results.newest_us + 1);
             let (first_us, last_us) = (results.newest_us, AtomicI64::new(now_us));
             let [is_used, has_rival] = [true, false].map(AtomicBool::new);
-            results.by_hash.insert(hash, Known { edit, result, first_us, last_us, is_used, has_rival });
+            results.by_hash.insert(hash, Known { edit, result, first_us, last_us, is_used, has_rival, is_delta });
         }
         surplus
     }
@@ -314,7 +326,7 @@ pub fn set_labels(
     Ok(())
 }
 
-fn replace_labels(row: &mut SeriesRow, arena: &mut String, labels: &str, hasher: &SeriesHasher) {
+pub(crate) fn replace_labels(row: &mut SeriesRow, arena: &mut String, labels: &str, hasher: &SeriesHasher) {
     (row.hash, row.labels) = (hasher.hash(labels), arena.len() as u32..(arena.len() + labels.len()) as u32);
     arena.push_str(labels);
 }
@@ -366,6 +378,18 @@ mod tests {
             batch.series.push(row);
         }
         batch
+    }
+
+    #[test]
+    fn deltas_that_become_equal_are_summed_and_so_not_reported() {
+        for (starts, is_reported) in [([-1, -1], false), ([-1, 0], true), ([0, 0], true)] {
+            let shaper = without_pod(&Shaping::default());
+            let (mut batch, mut bounds) = (batch_of(&shaper, &[("a", "1"), ("a", "2")]), LabelBounds::UNKNOWN);
+            batch.samples = starts.map(|start| crate::model::SampleRow { t: 1, v: 1.0, start }).into();
+            (batch.series[0].samples, batch.series[1].samples) = (0..1, 1..2);
+            let merged = shaper.shape(&mut batch, &mut bounds, &mut room_for(2), 1).1;
+            assert_eq!(merged.is_some(), is_reported, "{starts:?}");
+        }
     }
 
     #[test]

@@ -14,6 +14,8 @@
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
+
 use super::decode::{PooledDecoder, WriteProtocol};
 use super::limits::gate::WritePermit;
 use super::limits::ha::HaRole;
@@ -22,20 +24,26 @@ use super::limits::sender_clocks::SenderClockSkew;
 use super::limits::tenant_label::rename_foreign_tenant_labels;
 use super::origin::{LateSamples, Origin, Stage};
 use super::outcome::{Rejections, WriteOutcome};
+use super::shaping::{MovedSeries, Rights};
 use super::{Ingest, IngestError};
 use crate::config::Limits;
+use crate::error::{Error, Kind};
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, Selectors, TenantId};
 
 /// An admitted write of one or more batches.
 pub struct Write<'a> {
-    ingest: &'a Ingest,
-    origin: Origin,
-    tenant: &'a TenantId,
+    pub(super) ingest: &'a Ingest,
+    pub(super) origin: Origin,
+    pub(super) tenant: &'a TenantId,
     /// The client's address, if known.
     pub sender: Option<IpAddr>,
     /// The series that the client may write; `None` means all.
     pub selectors: Option<Arc<Selectors>>,
+    /// What the client may write in the tenants to which relabelling moves series; `None` means everything.
+    pub rights: Option<Rights>,
+    /// The series that the last batch has stored in other tenants.
+    pub moved: Mutex<Vec<MovedSeries>>,
     pub permit: WritePermit<'a>,
     /// Set once a batch of an HA pair is stored, whose series no longer tell their replica.
     pub ha_role: OnceLock<HaRole>,
@@ -103,6 +111,17 @@ impl Ingest {
         write.store((batch, LabelBounds::UNKNOWN), &mut outcome).await.map(|()| outcome)
     }
 
+    /// Fails for a tenant that stands for other servers. One that has data here stays writable, because its entry in
+    /// `remote_read` is a mistake.
+    #[doc(hidden)]
+    pub fn check_local(&self, tenant: &TenantId) -> Result<(), Error> {
+        let context = &self.distributor.context;
+        if !self.config.is_remote(tenant) || context.shards.has_data(&context.views.current(), tenant) {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Invalid, format!("tenant {tenant} is another server (remote_read), and can only be read")))
+    }
+
     fn admit_request(&self, tenant: &TenantId) -> Result<(), IngestError> {
         let limits = self.config.limits_of(tenant);
         self.rates.admit_request(tenant, &limits).inspect_err(|_| self.outcomes.record_rate_limited(tenant))
@@ -133,7 +152,8 @@ impl Ingest {
 impl<'a> Write<'a> {
     fn new(ingest: &'a Ingest, origin: Origin, tenant: &'a TenantId) -> Self {
         let permit = ingest.gate.empty_permit();
-        Self { ingest, origin, tenant, sender: None, selectors: None, permit, ha_role: OnceLock::new() }
+        let (moved, ha_role) = Default::default();
+        Self { ingest, origin, tenant, sender: None, selectors: None, rights: None, moved, permit, ha_role }
     }
 
     #[metrolith_macros::boxed]
@@ -175,6 +195,7 @@ impl<'a> Write<'a> {
         if origin != Origin::SelfMonitoring {
             ingest.idleness.note_write();
         }
+        ingest.check_local(tenant).map_err(IngestError::Meta)?;
         let limits = ingest.config.limits_of(tenant);
         if origin.passes(Stage::TenantLabel) {
             rename_foreign_tenant_labels(batch, &mut bounds, tenant);
@@ -184,25 +205,21 @@ impl<'a> Write<'a> {
         }
         // The rarer paths are boxed to keep the future of every write small.
         if origin.passes(Stage::HaPairs) && limits.accept_ha_samples {
-            let stored = Box::pin(ingest.store_elected((origin, tenant, selectors), (batch, bounds), &limits, outcome));
-            if let Some(role) = stored.await? {
+            if let Some(role) = Box::pin(ingest.store_elected(self, (batch, bounds), &limits, outcome)).await? {
                 self.ha_role.get_or_init(|| role);
             }
             return Ok(());
         }
-        let dropped = (origin.passes(Stage::Shaping) && limits.has_shaping())
-            .then(|| Box::new(ingest.shape(tenant, batch, &mut bounds)));
+        if origin.passes(Stage::Shaping) && limits.has_shaping() {
+            return Box::pin(self.store_shaped((batch, bounds), &limits, outcome)).await;
+        }
         if origin.passes(Stage::SampleRate) {
             ingest.admit_rate(tenant, batch, &limits)?;
         }
         // After the rate limit, on which an import stores its batch again and forgets the first outcome.
         keep_own_series(batch, selectors, &mut outcome.rejected);
         let stored = match origin.late_samples() {
-            LateSamples::Rejected => {
-                ingest.store_bounded((origin, tenant), (batch, bounds), outcome).await?;
-                let Some(dropped) = dropped else { return Ok(()) };
-                *dropped
-            }
+            LateSamples::Rejected => return ingest.store_bounded((origin, tenant), (batch, bounds), outcome).await,
             LateSamples::Imported => {
                 ingest.outcomes.record(tenant, outcome, || ingest.budgets.of(tenant).holds_series());
                 Box::pin(ingest.store_with_history(tenant, batch)).await?

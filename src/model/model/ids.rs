@@ -61,6 +61,23 @@ impl TenantId {
         Ok(Self(names.join(UNION_SEPARATOR).into()))
     }
 
+    /// The union of `tenants`, which must not be empty. That of a single one ends in the separator, so that it still is
+    /// a union.
+    #[doc(hidden)]
+    pub fn union_of(tenants: &std::collections::BTreeSet<Self>) -> Self {
+        let names = Vec::from_iter(tenants.iter().map(Self::as_str).chain((tenants.len() == 1).then_some("")));
+        Self(names.join(UNION_SEPARATOR).into())
+    }
+
+    /// Parses the name of any tenant or union, as another node sends it.
+    #[doc(hidden)]
+    pub fn from_peer(name: &str) -> Result<Self, String> {
+        match name.strip_suffix(UNION_SEPARATOR) {
+            Some(only) => Ok(Self::union_of(&[Self::new(only)?].into())),
+            None => Self::one_or_union(name),
+        }
+    }
+
     #[doc(hidden)]
     #[inline]
     pub fn is_union(&self) -> bool {
@@ -71,7 +88,7 @@ impl TenantId {
     #[doc(hidden)]
     pub fn members(&self) -> Vec<Self> {
         match self.is_union() {
-            true => self.0.split(UNION_SEPARATOR).map(|name| Self(name.into())).collect(),
+            true => self.0.split_terminator(UNION_SEPARATOR).map(|name| Self(name.into())).collect(),
             false => vec![self.clone()],
         }
     }

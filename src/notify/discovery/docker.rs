@@ -6,31 +6,29 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Deserialize;
+use url::Url;
 
 use super::source::{MAX_DOCUMENT_BYTES, MIN_INTERVAL, PARTIAL_EXPANSION, Publisher, blocking, parse_within};
 use super::target::{ADDRESS_LABEL, Groups, TargetGroup, host_and_port, meta_label};
 use crate::config::de::or_default;
-use crate::config::discovery::DockerConfig;
+use crate::config::discovery::{DockerConfig, Filter};
+use crate::config::http::HttpConfig;
 use crate::http_client::{HttpClient, Request};
+use crate::memory::Memory;
 use crate::model::cold::{ColdSort, CollectTree};
 use crate::model::{Labels, LabelsBuilder};
 
 pub(super) async fn run(config: &DockerConfig, publisher: &Publisher) -> Result<Infallible, String> {
-    let (settings, interval) = (config.http_config(), config.refresh_interval.max(MIN_INTERVAL));
-    let client = blocking(move || HttpClient::new(settings, interval)).await?.within(&publisher.memory);
-    let mut filters: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
-    for filter in &config.filters {
-        filters.entry(&filter.name).or_default().extend(filter.values.iter().map(|value| (value.as_str(), true)));
-    }
-    let (mut containers, networks) = (request(config, "containers/json")?, request(config, "networks")?);
-    if !filters.is_empty() {
-        containers.url.query_pairs_mut().append_pair("filters", &serde_json::json!(filters).to_string());
-    }
+    let interval = config.refresh_interval.max(MIN_INTERVAL);
+    let daemon = Daemon::new(config.daemon()?, config.http_config(), interval, &publisher.memory).await?;
     let list = || async {
-        let (containers, networks) = (get(&client, &containers).await?, get(&client, &networks).await?);
+        let containers = daemon.list("containers/json", &config.filters).await?;
+        let networks = daemon.list("networks", &[]).await?;
         let config = config.clone();
         let bytes = (containers.len() + networks.len()) * PARTIAL_EXPANSION;
         parse_within(&publisher.memory, bytes, move || groups(&config, &containers, &networks)).await
@@ -38,15 +36,40 @@ pub(super) async fn run(config: &DockerConfig, publisher: &Publisher) -> Result<
     Ok(publisher.poll(interval, list).await)
 }
 
-fn request(config: &DockerConfig, path: &str) -> Result<Request, String> {
-    let (url, unix_socket) = config.daemon()?;
-    let request = Request::get(&format!("{}/{path}", url.as_str().trim_end_matches('/')))?;
-    Ok(Request { max_response_bytes: MAX_DOCUMENT_BYTES, unix_socket, ..request })
+/// The client of one daemon.
+pub(super) struct Daemon {
+    client: HttpClient,
+    url: Url,
+    unix_socket: Option<PathBuf>,
 }
 
-async fn get(client: &HttpClient, request: &Request) -> Result<Bytes, String> {
-    let body = client.send(request).await.and_then(|response| response.into_success());
-    body.map_err(|reason| format!("GET {}: {reason}", request.url.path()))
+impl Daemon {
+    pub(super) async fn new(
+        (url, unix_socket): (Url, Option<PathBuf>),
+        settings: HttpConfig,
+        timeout: Duration,
+        memory: &Memory,
+    ) -> Result<Self, String> {
+        let client = blocking(move || HttpClient::new(settings, timeout)).await?.within(memory);
+        Ok(Self { client, url, unix_socket })
+    }
+
+    pub(super) async fn list(&self, path: &str, filters: &[Filter]) -> Result<Bytes, String> {
+        let mut request = Request {
+            max_response_bytes: MAX_DOCUMENT_BYTES,
+            unix_socket: self.unix_socket.clone(),
+            ..Request::get(&format!("{}/{path}", self.url.as_str().trim_end_matches('/')))?
+        };
+        let mut by_name: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
+        for filter in filters {
+            by_name.entry(&filter.name).or_default().extend(filter.values.iter().map(|value| (value.as_str(), true)));
+        }
+        if !by_name.is_empty() {
+            request.url.query_pairs_mut().append_pair("filters", &serde_json::json!(by_name).to_string());
+        }
+        let body = self.client.send(&request).await.and_then(|response| response.into_success());
+        body.map_err(|reason| format!("GET {}: {reason}", request.url.path()))
+    }
 }
 
 #[derive(Deserialize)]
@@ -102,8 +125,8 @@ struct Endpoint {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Network {
-    id: String,
+pub(super) struct Network {
+    pub id: String,
     name: String,
     scope: String,
     internal: bool,
@@ -155,7 +178,8 @@ impl Container {
     fn targets(&self, config: &DockerConfig, endpoint: &Endpoint, network: Option<&Network>) -> Vec<Labels> {
         let ip = if endpoint.ipv4.is_empty() { &endpoint.ipv6 } else { &endpoint.ipv4 };
         let target = |address: &str| {
-            let mut labels = network.map_or_else(LabelsBuilder::new, Network::labels);
+            let mut labels = LabelsBuilder::new();
+            network.inspect(|network| network.describe("__meta_docker_network_", &mut labels));
             labels.set(ADDRESS_LABEL, address).set("__meta_docker_network_ip", ip);
             labels
         };
@@ -180,17 +204,15 @@ impl Container {
 }
 
 impl Network {
-    fn labels(&self) -> LabelsBuilder {
-        let mut labels = LabelsBuilder::new();
+    pub(super) fn describe(&self, prefix: &str, labels: &mut LabelsBuilder) {
         labels
-            .set("__meta_docker_network_id", &self.id)
-            .set("__meta_docker_network_name", &self.name)
-            .set("__meta_docker_network_scope", &self.scope)
-            .set("__meta_docker_network_internal", &self.internal.to_string())
-            .set("__meta_docker_network_ingress", &self.ingress.to_string());
+            .set(&format!("{prefix}id"), &self.id)
+            .set(&format!("{prefix}name"), &self.name)
+            .set(&format!("{prefix}scope"), &self.scope)
+            .set(&format!("{prefix}internal"), &self.internal.to_string())
+            .set(&format!("{prefix}ingress"), &self.ingress.to_string());
         for (name, value) in &self.labels {
-            labels.set(&meta_label("__meta_docker_network_label_", name), value);
+            labels.set(&meta_label(&format!("{prefix}label_"), name), value);
         }
-        labels
     }
 }

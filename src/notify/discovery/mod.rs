@@ -1,5 +1,5 @@
-//! Service discovery: finds groups of labelled targets in lists, files, HTTP, DNS, Kubernetes, Consul, Docker
-//! and EC2.
+//! Service discovery: finds groups of labelled targets in lists, files, HTTP, DNS, Kubernetes, Consul, Docker,
+//! Swarm, EC2 and a Prometheus.
 //!
 //! *Terms:* a *source* is one entry of a `*_sd_configs` list. Its *parts* answer and fail separately: files, DNS names,
 //! namespaces, services.
@@ -19,8 +19,10 @@ mod file;
 mod http;
 pub mod kubernetes;
 mod list;
+mod prometheus;
 mod shared;
 mod source;
+mod swarm;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -95,6 +97,8 @@ async fn run(config: SourceConfig, watches: Arc<kubernetes::Watches>, publisher:
             SourceConfig::Consul(config) => consul::run(config, &publisher).boxed(),
             SourceConfig::Docker(config) => docker::run(config, &publisher).boxed(),
             SourceConfig::Ec2(config) => ec2::run(config, &publisher).boxed(),
+            SourceConfig::Swarm(config) => swarm::run(config, &publisher).boxed(),
+            SourceConfig::Prometheus(config) => prometheus::run(config, &publisher).boxed(),
         };
         let Err(reason) = source.await;
         publisher.fail(reason);

@@ -7,9 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Method, StatusCode};
 use url::Url;
+
+use crate::error::root_cause;
 
 const AGENT: &str = concat!("Metrolith/", env!("CARGO_PKG_VERSION"));
 const DEFAULT_MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -48,9 +52,38 @@ impl Request {
         Ok(request)
     }
 
-    pub(crate) fn post_form<'a>(url: &str, form: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
+    /// `name` must be in lower case.
+    pub fn add_header(&mut self, name: &'static str, value: &'static str) {
+        self.headers.insert(name, HeaderValue::from_static(value));
+    }
+
+    pub fn post_form<'a>(url: &str, form: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
         let body = url::form_urlencoded::Serializer::new(String::new()).extend_pairs(form).finish();
         Self::post(url, "application/x-www-form-urlencoded", body)
+    }
+}
+
+/// A successful response whose body is still arriving.
+pub struct Download {
+    pub(super) headers: HeaderMap,
+    pub(super) body: Incoming,
+}
+
+impl Download {
+    /// Empty if there is none.
+    pub fn content_type(&self) -> &str {
+        self.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    }
+
+    /// The next bytes; `None` at the end of a complete body.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
+        while let Some(frame) = self.body.frame().await {
+            let frame = frame.map_err(|e| format!("the answer broke off: {}", root_cause(&e)))?;
+            if let Ok(data) = frame.into_data() {
+                return Ok(Some(data));
+            }
+        }
+        Ok(None)
     }
 }
 

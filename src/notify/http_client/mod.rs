@@ -42,7 +42,7 @@ use credentials::Credentials;
 pub(crate) use credentials::read_file;
 pub use guard::AddressGuard;
 pub(crate) use message::redact;
-pub use message::{Request, Response};
+pub use message::{Download, Request, Response};
 use oauth2::TokenSource;
 pub use tls::client_config;
 use transport::{Redirects, Transport};
@@ -89,10 +89,17 @@ impl HttpClient {
 
     /// Returns the body unread, for the caller to limit. The inner error is an answer that is no success.
     pub(crate) async fn stream(&self, request: &Request) -> Result<Result<Incoming, Response>, String> {
+        Ok(self.download(request).await?.map(|download| download.body))
+    }
+
+    /// Like [`HttpClient::send`], but the caller reads a successful answer, and limits its size and time.
+    #[metrolith_macros::boxed]
+    pub async fn download(&self, request: &Request) -> Result<Result<Download, Response>, String> {
         self.in_time(async {
             let (response, credentials) = self.open(request).await?;
             if response.status().is_success() {
-                return Ok(Ok(response.into_body()));
+                let (head, body) = response.into_parts();
+                return Ok(Ok(Download { headers: head.headers, body }));
             }
             Ok(Err(self.transport.read(response, request.max_response_bytes, &credentials).await))
         })

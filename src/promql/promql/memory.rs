@@ -119,6 +119,12 @@ fn hint_for(columns: &Columns, t: i64, h: &Histogram) -> ResetHint {
     if starts_chunk { ResetHint::Unknown } else { ResetHint::NotReset }
 }
 
+/// A cursor over the selected ones of `samples`.
+#[doc(hidden)]
+pub fn cursor_over(samples: Columns, selection: SampleSelection) -> Box<dyn SampleCursor> {
+    Box::new(MemoryCursor { samples: Arc::new(samples), selection, done: false })
+}
+
 /// Yields all requested samples in one call to `next`.
 #[derive(Clone)]
 struct MemoryCursor {

@@ -318,6 +318,7 @@ impl Queries {
             metric_use.inspect(|all| all.record(&active.job.tenant, &reads(&ast), &budget.reader, now));
             let source = querier.source(active).with_source_tenants(&sources).partial(partial).with_trace(trace);
             let source = source.with_label_cache(label_cache).with_rollups(resolution == Resolution::Auto);
+            let source = source.with_estimates(precision != Precision::Exact);
             let engine = if work_limit::is_attempt() { engine.with_helpers(Helpers::new(0)) } else { engine };
             let evaluator =
                 QueryEvaluator { engine, parser_options: options, ast, source, active, runtime, metrics, timer };

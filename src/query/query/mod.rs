@@ -13,6 +13,7 @@
 //! 1. `frontend` parses the query, and `jobs` queues it for a permit.
 //! 2. `results_cache` supplies the settled steps it holds.
 //! 3. `pieces` divides a query that is large or needs other nodes, and `storage` reads heads and blocks.
+//!    `servers` reads the tenants that are other servers.
 //! 4. `promql` evaluates the plan, and pulls large selections from `storage` in batches.
 //! 5. If raw samples have expired, `evaluation` repeats steps 2 to 4 with what rollups know of them.
 //!
@@ -40,6 +41,7 @@ pub mod lookups;
 pub mod metrics;
 #[doc(hidden)]
 pub mod pieces;
+mod probe;
 pub(crate) mod querier;
 #[doc(hidden)]
 pub mod reader;
@@ -48,6 +50,8 @@ pub mod remote;
 pub mod results_cache;
 #[doc(hidden)]
 pub mod rule;
+#[doc(hidden)]
+pub mod servers;
 #[doc(hidden)]
 pub mod services;
 #[doc(hidden)]

@@ -14,9 +14,11 @@ pub struct Reader {
     /// The dashboard or caller.
     pub name: Option<Arc<str>>,
     pub filter: Option<Arc<LabelFilter>>,
+    /// Whether it is another server, for which no further one is asked.
+    pub is_server: bool,
 }
 
 impl Reader {
     /// Sees every series of a tenant.
-    pub const UNRESTRICTED: Self = Self { name: None, filter: None };
+    pub const UNRESTRICTED: Self = Self { name: None, filter: None, is_server: false };
 }

@@ -25,13 +25,13 @@ tokio::task_local! {
 pub struct RuleQuery {
     /// A read of the bucket fails once the bucket has been silent for this long.
     pub(super) bucket_timeout: Duration,
-    has_bucket_failure: AtomicBool,
+    has_outside_failure: AtomicBool,
     is_lone: AtomicBool,
 }
 
 impl RuleQuery {
     pub fn new(bucket_timeout: Duration) -> Arc<Self> {
-        Arc::new(Self { bucket_timeout, has_bucket_failure: AtomicBool::new(false), is_lone: AtomicBool::new(false) })
+        Arc::new(Self { bucket_timeout, has_outside_failure: AtomicBool::new(false), is_lone: AtomicBool::new(false) })
     }
 
     /// The mark of the running query; `None` if it is not a rule's.
@@ -45,13 +45,13 @@ impl RuleQuery {
         Some(Self::new(Duration::from_millis(timeout_ms)))
     }
 
-    pub(super) fn record_bucket_failure(&self) {
-        self.has_bucket_failure.store(true, Ordering::Relaxed);
+    pub(super) fn record_outside_failure(&self) {
+        self.has_outside_failure.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a read has found the bucket unavailable since the last call.
-    pub fn take_bucket_failure(&self) -> bool {
-        self.has_bucket_failure.swap(false, Ordering::Relaxed)
+    /// Whether a read has found the bucket or another server unavailable since the last call.
+    pub fn take_outside_failure(&self) -> bool {
+        self.has_outside_failure.swap(false, Ordering::Relaxed)
     }
 }
 

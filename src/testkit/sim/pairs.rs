@@ -1,7 +1,7 @@
 //! Clients that send delta points, and the samples of an HA pair, while their tenants' shards change.
 //!
-//! *Invariants:* a total counts each acknowledged point once, however often it was sent. What the elected
-//! replica of the pair has sent is read back, in series without the replica's label.
+//! *Invariants:* a total counts each acknowledged point once, however often it was sent. The samples of the pair's
+//! elected replica are read back, in series without the replica's label.
 //!
 //! *Not here:* single faults at chosen moments (`delta_tests`, `write_tests`).
 

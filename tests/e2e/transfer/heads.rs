@@ -14,7 +14,7 @@ use crate::support::prometheus::{self, Prometheus};
 use crate::support::{missing, until, writer};
 
 /// Writes a float at each of `times`, and with `has_histograms` an integer and a float histogram too.
-pub(super) async fn write(api: &Api, times: impl Iterator<Item = i64> + Clone, has_histograms: bool) {
+pub(crate) async fn write(api: &Api, times: impl Iterator<Item = i64> + Clone, has_histograms: bool) {
     let named = |name: &str| TimeSeries {
         labels: vec![Label { name: "__name__".into(), value: name.into() }],
         ..TimeSeries::default()

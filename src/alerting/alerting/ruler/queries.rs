@@ -1,7 +1,7 @@
 //! Runs the queries of a rule group, and tells a rule's own failure from a passing one of the cluster.
 //!
-//! *Invariants:* an unavailable bucket fails only the query that needs it. An unavailable shard affects all rules and is
-//! usually back after an election, so it is reported as transient.
+//! *Invariants:* an unavailable bucket or remote tenant fails only the query that needs it. An unavailable shard
+//! affects all rules and is usually back after an election, so it is reported as transient.
 //!
 //! *Not here:* what becomes of the results (`evaluation`), the permits and memory of rules (`query::rule`).
 
@@ -164,7 +164,7 @@ impl GroupQuerier<'_> {
             Ok(value) => Ok(Ok(value)),
             // A retry would time out too, and block the group for ever.
             Err(e @ QueryError::Eval(EvalError::TimedOut)) => Ok(Err(e.to_string())),
-            Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::Cancelled) && !mark.take_bucket_failure() => {
+            Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::Cancelled) && !mark.take_outside_failure() => {
                 Err(Error::new(e.kind(), e.to_string()))
             }
             Err(e) => Ok(Err(e.to_string())),

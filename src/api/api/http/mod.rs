@@ -40,6 +40,7 @@ mod startup;
 mod status;
 mod team;
 mod tenant;
+mod tenant_pattern;
 mod times;
 mod ui;
 mod write;
@@ -95,6 +96,7 @@ pub fn router(app: App) -> Router {
     let rule_config_routes = unless_read_only(&app, rules::config_routes(&app))
         .layer(from_fn(access::require_role_by_method))
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES));
+    let patterns = from_fn_with_state(tenant_pattern::Patterns::new(&app), tenant_pattern::expand);
     let scrape_routes = Router::new()
         .route("/metrics", get(boxed(health::metrics)).layer(from_fn(access::require_all_tenants)))
         .route("/config", get(boxed(status::prometheus::config_file)).layer(from_fn(access::require_all_tenants)))
@@ -102,16 +104,16 @@ pub fn router(app: App) -> Router {
         .route("/prometheus/federate", get(boxed(federate::federate)))
         .layer(from_fn_with_state(Arc::clone(&app), restriction::as_reader))
         .layer(fast_compression())
-        .layer(from_fn(access::require_read));
+        .layer((patterns.clone(), from_fn(access::require_read)));
     let as_reader = from_fn_with_state(Arc::clone(&app), restriction::as_reader);
-    let reading = (from_fn(access::require_read), as_reader);
+    let reading = (patterns.clone(), from_fn(access::require_read), as_reader);
     let admission = Extension(Arc::new(alertmanager::Admission::default()));
     let read_routes = read_routes(&app).route_layer(admission.clone());
     let read_routes = Router::new()
         .nest(READ_API_PREFIXES[0], read_routes.clone())
         .nest(READ_API_PREFIXES[1], read_routes.clone())
         .nest(READ_API_PREFIXES[2], read_routes)
-        .layer((from_fn(paths::check), from_fn(access::require_read)));
+        .layer((from_fn(paths::check), patterns, from_fn(access::require_read)));
     let if_enabled = |routes| {
         if app.admin {
             unless_read_only(&app, routes)

@@ -335,7 +335,10 @@ paths:
       tags: [transfer]
       operationId: remote_read
       summary: Remote read
-      parameters: [*p_tenant, &p_external_labels {name: external_labels, in: query, description: Add the external labels that a series lacks, schema: {type: boolean, default: true}}]
+      parameters:
+        - *p_tenant
+        - &p_external_labels {name: external_labels, in: query, description: Add the external labels that a series lacks, schema: {type: boolean, default: true}}
+        - {name: resolution, in: query, description: 'Where only rollups are left, `raw` returns the samples that remain, and the others answer 422. The default is `raw` if `external_labels` is false', schema: {type: string, enum: [auto, exact, raw]}}
       requestBody: {required: true, description: A snappy-compressed `prometheus.ReadRequest`, content: {application/x-protobuf: {schema: &bytes {type: string, format: binary}}}}
       responses:
         '200':

@@ -196,7 +196,8 @@ pub(super) fn enveloped(
 ) -> Response {
     let query: Option<Arc<ActiveQuery>> = query.into();
     let caveat = query.as_ref().and_then(|query| query.caveat.get().copied());
-    let warnings: Vec<String> = warnings.iter().cloned().chain(caveat.map(str::to_owned)).collect();
+    let of_servers = query.iter().flat_map(|query| query.budget.warnings());
+    let warnings: Vec<String> = warnings.iter().cloned().chain(of_servers).chain(caveat.map(str::to_owned)).collect();
     let mut tail = String::new();
     for (key, list) in [("warnings", &warnings[..]), ("infos", infos)] {
         // Serialising a list of strings cannot fail.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Bytes;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, header};
+use axum::http::{Extensions, HeaderMap, header};
 
 use super::access::caller::Caller;
 use super::app::App;
@@ -14,6 +14,8 @@ use crate::model::TenantId;
 
 /// The header that names the tenant.
 pub(super) const TENANT_HEADER: &str = "x-scope-orgid";
+/// Begins a regular expression in that header. `*` is a valid name of a tenant.
+pub(super) const PATTERN_SIGN: &str = "~";
 /// Names are cut to this length, because the lists of queries keep them.
 const MAX_USER_BYTES: usize = 128;
 
@@ -42,10 +44,20 @@ pub(super) fn invalid_tenant(problem: impl std::fmt::Display) -> ApiError {
     ApiError::new(ErrorType::BadData, format!("X-Scope-OrgID: {problem}"))
 }
 
+/// The union of the tenants that the pattern in the header has matched.
+#[derive(Debug, Clone)]
+pub(super) struct MatchedTenants(pub TenantId);
+
 /// The tenant in the header, whether or not the caller may use it.
-pub(super) fn named_tenant(headers: &HeaderMap) -> Result<Option<TenantId>, ApiError> {
+pub(super) fn named_tenant(headers: &HeaderMap, extensions: &Extensions) -> Result<Option<TenantId>, ApiError> {
+    if let Some(MatchedTenants(union)) = extensions.get() {
+        return Ok(Some(union.clone()));
+    }
     let mut tenant: Option<TenantId> = None;
     for header in headers.get_all(TENANT_HEADER) {
+        if header.as_bytes().starts_with(PATTERN_SIGN.as_bytes()) {
+            return Err(invalid_tenant("a pattern only serves queries and look-ups: name the tenant"));
+        }
         for name in header.to_str().map_err(|_| invalid_tenant("not valid ASCII"))?.split(',') {
             let id = TenantId::one_or_union(name.trim()).map_err(invalid_tenant)?;
             if let Some(other) = tenant.replace(id.clone()).filter(|other| *other != id) {

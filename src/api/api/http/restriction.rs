@@ -29,6 +29,7 @@ use super::tenant::Tenants;
 use crate::model::cold::Tree;
 use crate::model::{LabelFilter, Matcher, Selectors, TenantId};
 use crate::query::reader::Reader;
+use crate::query::servers::SERVER_HEADER;
 use crate::query::with_caller;
 
 const POLICY_HEADER: &str = "x-prom-label-policy";
@@ -124,8 +125,8 @@ pub(super) async fn as_reader(State(app): State<App>, request: Request, next: Ne
                 .into(),
         )
     });
-    let reader =
-        Reader { name: origin.or_else(|| caller.clone()), filter: filter.transpose().map_err(invalid)?.map(Arc::new) };
+    let (name, filter) = (origin.or_else(|| caller.clone()), filter.transpose().map_err(invalid)?.map(Arc::new));
+    let reader = Reader { name, filter, is_server: parts.headers.contains_key(SERVER_HEADER) };
     parts.extensions.insert(reader);
     let response = next.run(Request::from_parts(parts, body));
     Ok(match caller {

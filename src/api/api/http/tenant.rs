@@ -7,7 +7,7 @@
 //!
 //! A caller restricted to some tenants must use those, see `access`. Only [`Tenants`] reads `a|b`.
 //!
-//! *Not here:* tenant limits (`ingest::limits::admit`).
+//! *Not here:* tenant limits (`ingest::limits::admit`), patterns (`tenant_pattern`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use super::access::{Caller, check_all_tenants};
 use super::app::App;
 use super::audit;
 use super::reply::{ApiError, ErrorDetails};
-use super::request::{ClientAddress, TENANT_HEADER, invalid_tenant, named_tenant};
+use super::request::{ClientAddress, MatchedTenants, TENANT_HEADER, invalid_tenant, named_tenant};
 use super::server::ThrottledWarning;
 use crate::model::TenantId;
 
@@ -60,9 +60,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Tenant {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let named = named_tenant(&parts.headers)?;
+        let named = named_tenant(&parts.headers, &parts.extensions)?;
         if named.as_ref().is_some_and(TenantId::is_union) {
-            let error = invalid_tenant("tenant id contains the character '|', but this route takes one tenant");
+            let error = match parts.extensions.get::<MatchedTenants>() {
+                Some(_) => invalid_tenant("this route takes one tenant, not a pattern"),
+                None => invalid_tenant("tenant id contains the character '|', but this route takes one tenant"),
+            };
             return Err(error.with_details(ErrorDetails::SingleTenantRoute));
         }
         authorise(parts, named).inspect(audit::note_tenant).map(Self)
@@ -76,7 +79,8 @@ impl FromRequestParts<App> for Tenants {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
-        let (named, settings) = (named_tenant(&parts.headers)?, &app.ingest.config.tenant_federation);
+        let (named, settings) =
+            (named_tenant(&parts.headers, &parts.extensions)?, &app.ingest.config.tenant_federation);
         let (count, max) = (named.as_ref().map_or(1, |named| named.members().len()), settings.max_tenants as usize);
         if count > 1 && !settings.enabled {
             return Err(invalid_tenant(
@@ -97,7 +101,7 @@ impl<S: Send + Sync> FromRequestParts<S> for OptionalTenant {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Ok(Self(match named_tenant(&parts.headers) {
+        Ok(Self(match named_tenant(&parts.headers, &parts.extensions) {
             Ok(Some(named)) => Some(authorise(parts, Some(named))?).filter(|tenant| !tenant.is_union()),
             // A caller with several tenants has no default one.
             Ok(None) => authorise(parts, None).ok(),

@@ -6,8 +6,9 @@ use std::ops::ControlFlow;
 
 use super::{copy_series, passes};
 use crate::cli::import::blocks::BlockUploader;
+use crate::cli::import::naming::Naming;
 use crate::cli::import::source::{EachSeries, ImportSource, SourceSummary, Tally, id_of};
-use crate::model::{Labels, TimeRange};
+use crate::model::TimeRange;
 use crate::transfer::Series;
 use crate::transfer::tsdb::{HeadFiles, Subset, TsdbHead};
 
@@ -19,13 +20,18 @@ pub(super) struct HeadSource {
     files: HeadFiles,
     /// Older in-order samples are in blocks.
     floor: i64,
-    defaults: Labels,
+    naming: Naming,
 }
 
 impl HeadSource {
-    pub(super) fn new(dir: &str, files: HeadFiles, floor: i64, defaults: Labels) -> anyhow::Result<Self> {
-        let id = id_of(&["head", &format!("{:032x} {floor}", files.fingerprint()?), defaults.canonical()]);
-        Ok(Self { name: format!("{}/wal", dir.trim_end_matches('/')), id, files, floor, defaults })
+    pub(super) fn new(dir: &str, files: HeadFiles, floor: i64, naming: Naming) -> anyhow::Result<Self> {
+        let id = id_of(&["head", &format!("{:032x} {floor}", files.fingerprint()?), &naming.id()]);
+        Ok(Self { name: format!("{}/wal", dir.trim_end_matches('/')), id, files, floor, naming })
+    }
+
+    fn replay(&self, floor: i64, subset: &Subset<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<TsdbHead<'_>> {
+        let replay = |subset: &Subset<'_>| TsdbHead::replay(&self.files, floor, &self.naming.defaults, subset, report);
+        Ok(self.naming.within(subset, replay)?)
     }
 }
 
@@ -49,10 +55,7 @@ impl ImportSource for HeadSource {
     }
 
     fn summary(&self) -> anyhow::Result<SourceSummary> {
-        let (head, mut tally) = (
-            TsdbHead::replay(&self.files, self.floor, &self.defaults, &Subset::default(), &mut |_| ())?,
-            Tally::default(),
-        );
+        let (head, mut tally) = (self.replay(self.floor, &Subset::default(), &mut |_| ())?, Tally::default());
         head.read(TimeRange::all(), &mut |Series { labels, samples }| {
             let span = TimeRange::new(samples.timestamps[0], samples.timestamps[samples.len() - 1]);
             tally.add(&labels, span, samples.len() as u64);
@@ -63,8 +66,7 @@ impl ImportSource for HeadSource {
 
     fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()> {
         passes::copy_all(uploader, report, |subset, uploader, report| {
-            let head =
-                TsdbHead::replay(&self.files, self.floor, &self.defaults, subset, &mut |done| report(done / 2.0))?;
+            let head = self.replay(self.floor, subset, &mut |done| report(done / 2.0))?;
             uploader.counts.is_incomplete |= !head.damage.is_empty();
             uploader.counts.problems.extend(problems(&head));
             uploader.counts.add_merged(&self.name, head.merged_series());
@@ -81,8 +83,7 @@ impl ImportSource for HeadSource {
     }
 
     fn peek(&self, subset: &Subset<'_>, range: TimeRange, each: &mut EachSeries<'_>) -> anyhow::Result<()> {
-        TsdbHead::replay(&self.files, self.floor.max(range.start), &self.defaults, subset, &mut |_| ())?
-            .read(range, each)?;
+        self.replay(self.floor.max(range.start), subset, &mut |_| ())?.read(range, each)?;
         Ok(())
     }
 }

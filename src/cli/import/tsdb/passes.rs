@@ -26,7 +26,8 @@ pub(super) fn copy_all(
     run(&mut |pass| {
         let (takes, share) = (|labels: &Labels| is_in(pass, labels), 0.5_f64.powi(pass.ilog2() as i32));
         let takes: Option<&dyn Fn(&Labels) -> bool> = if pass > 1 { Some(&takes) } else { None };
-        let subset = Subset { takes, memory: uploader.memory.clone(), spare_bytes: uploader.block_bytes() };
+        let (memory, spare_bytes) = (uploader.memory.clone(), uploader.block_bytes());
+        let subset = Subset { takes, memory, spare_bytes, ..Subset::default() };
         copy(&subset, uploader, &mut |part: f64| report(done + part * share))?;
         done += share;
         Ok(())

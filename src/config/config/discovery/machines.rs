@@ -1,6 +1,8 @@
-//! The settings for discovering Docker's containers and EC2's instances.
+//! The settings for discovering Docker's containers, a Swarm's tasks and EC2's instances.
 //!
-//! *Not here:* the requests (`discovery::docker`, `discovery::ec2`).
+//! *Invariants:* `Debug` shows no secret.
+//!
+//! *Not here:* the requests (`discovery::docker`, `discovery::swarm`, `discovery::ec2`).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use url::Url;
 use super::{http_url, server_url};
 use crate::config::aws::AwsLogin;
 use crate::config::de::{duration, or_default};
-use crate::config::http::{Expandable, Secret};
+use crate::config::http::{Expandable, Secret, TlsConfig};
 use crate::config::inline::{expand_http, with_http_config};
 
 /// A condition that the server applies. One of the values must match.
@@ -41,6 +43,29 @@ with_http_config! {
 }
 
 with_http_config! {
+    /// The nodes, services or tasks of a Docker Swarm.
+    pub struct SwarmConfig {
+        /// The daemon of a manager, as in [`DockerConfig`].
+        pub host: Secret,
+        /// Required.
+        pub role: Option<SwarmRole>,
+        /// The port of a node, and of a service or task that publishes none.
+        pub port: u16 = 80,
+        pub filters: Vec<Filter>,
+        #[serde(deserialize_with = "duration")]
+        pub refresh_interval: Duration = Duration::from_secs(60),
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SwarmRole {
+    Nodes,
+    Services,
+    Tasks,
+}
+
+with_http_config! {
     /// The EC2 instances of one region.
     pub struct Ec2Config {
         /// By default, that of the environment or of this instance.
@@ -62,20 +87,39 @@ impl DockerConfig {
     /// The URL of the daemon, and the Unix socket at which it listens instead.
     #[doc(hidden)]
     pub fn daemon(&self) -> Result<(Url, Option<PathBuf>), String> {
-        let (url, socket) = match self.host.0.split_once("://") {
-            Some(("unix", path)) if !path.is_empty() => (http_url("http://localhost"), Some(path.into())),
-            Some(("tcp", address)) => {
-                let scheme = if self.tls_config == Default::default() { "http" } else { "https" };
-                (server_url(scheme, address), None)
-            }
-            _ => (http_url(&self.host.0), None),
-        };
-        Ok((url.ok_or("host: expected unix:///var/run/docker.sock, or a URL such as tcp://docker:2375")?, socket))
+        daemon(&self.host, &self.tls_config)
     }
 
     pub(super) fn validate(&self) -> Result<(), String> {
         self.daemon().and(self.http_config().validate_strictly())
     }
+}
+
+impl SwarmConfig {
+    /// As [`DockerConfig::daemon`].
+    pub fn daemon(&self) -> Result<(Url, Option<PathBuf>), String> {
+        daemon(&self.host, &self.tls_config)
+    }
+
+    pub fn role(&self) -> Result<SwarmRole, String> {
+        self.role.ok_or_else(|| "role is required: nodes, services or tasks".into())
+    }
+
+    pub(super) fn validate(&self) -> Result<(), String> {
+        self.daemon().and(self.role()).and(self.http_config().validate_strictly())
+    }
+}
+
+fn daemon(host: &Secret, tls: &TlsConfig) -> Result<(Url, Option<PathBuf>), String> {
+    let (url, socket) = match host.0.split_once("://") {
+        Some(("unix", path)) if !path.is_empty() => (http_url("http://localhost"), Some(path.into())),
+        Some(("tcp", address)) => {
+            let scheme = if *tls == Default::default() { "http" } else { "https" };
+            (server_url(scheme, address), None)
+        }
+        _ => (http_url(&host.0), None),
+    };
+    Ok((url.ok_or("host: expected unix:///var/run/docker.sock, or a URL such as tcp://docker:2375")?, socket))
 }
 
 impl Ec2Config {
@@ -109,6 +153,12 @@ impl Ec2Config {
 impl<'a> Expandable<'a> {
     pub(in crate::config) fn docker(&mut self, config: &'a mut DockerConfig) {
         self.texts.extend([&mut config.host.0, &mut config.host_networking_host]);
+        self.texts.extend(config.filters.iter_mut().flat_map(|filter| &mut filter.values));
+        expand_http!(config, self);
+    }
+
+    pub(in crate::config) fn swarm(&mut self, config: &'a mut SwarmConfig) {
+        self.texts.push(&mut config.host.0);
         self.texts.extend(config.filters.iter_mut().flat_map(|filter| &mut filter.values));
         expand_http!(config, self);
     }

@@ -103,6 +103,8 @@ impl ScrapeConfig {
             " every_node: false,",
             " docker_sd_configs: [],",
             " ec2_sd_configs: [],",
+            " dockerswarm_sd_configs: [],",
+            " prometheus_sd_configs: [],",
             " required_labels: [],",
             " watches_all: false,",
         ];

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use super::environment::{Variables, expand};
 use super::paths::reject_tilde;
+use super::remote_read::{RawRemoteRead, RemoteRead};
 use super::sending::{RawRemoteWrite, RemoteWrite};
 use super::{Error, syntax};
 use crate::model::TenantId;
@@ -30,7 +31,7 @@ pub use in_force::Jobs;
 pub use job::ScrapeConfig;
 pub use values::{Protocol, parse_size};
 
-/// The scrape jobs of a node, and where their samples are sent on.
+/// The scrape jobs of a node, where their samples are sent on, and which other servers are read.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scraping {
     /// Only those of the file: see [`Jobs`].
@@ -43,6 +44,8 @@ pub struct Scraping {
     pub timeout: Duration,
     #[doc(hidden)]
     pub remote_write: RemoteWrite,
+    #[doc(hidden)]
+    pub remote_read: RemoteRead,
     global: Global,
 }
 
@@ -59,6 +62,7 @@ impl Scraping {
             interval: global.interval(),
             timeout: global.timeout(),
             remote_write: RemoteWrite::default(),
+            remote_read: RemoteRead::default(),
             global: global.clone(),
         }
     }
@@ -103,6 +107,7 @@ pub(super) struct RawScraping {
     pub jobs: Vec<(usize, ScrapeConfig)>,
     pub files: Vec<(usize, String)>,
     pub remote_write: RawRemoteWrite,
+    pub remote_read: RawRemoteRead,
 }
 
 impl RawScraping {
@@ -134,7 +139,13 @@ impl RawScraping {
         loader
             .warnings
             .extend(remote_write.errors.iter().map(|e| format!("{e} (this entry of remote_write gets no samples)")));
-        Ok((Scraping { remote_write, ..Scraping::new(loader.jobs, &loader.global) }, loader.warnings))
+        let loaded = self.remote_read.load(directory_of(path), &loader.tenant, variables);
+        let (remote_read, warnings) = loaded.map_err(|message| file_error(path, message))?;
+        loader.warnings.extend(warnings);
+        let mut scraped = loader.jobs.iter().filter_map(|job| TenantId::new(&job.tenant).ok()).chain([loader.tenant]);
+        let checked = scraped.try_for_each(|tenant| remote_read.check_unwritten(&tenant, "what this cluster scrapes"));
+        checked.map_err(|message| file_error(path, message))?;
+        Ok((Scraping { remote_write, remote_read, ..Scraping::new(loader.jobs, &loader.global) }, loader.warnings))
     }
 }
 

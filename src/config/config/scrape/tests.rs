@@ -87,11 +87,11 @@ fn global_sets_the_top_level_keys() {
 
 #[test]
 fn sections_without_effect_give_a_warning_each() {
-    let text = "remote_read: [{}]\nstorage: {tsdb: {}}\n\
+    let text = "storage: {tsdb: {}}\n\
                 tracing: {}\nruntime: {gogc: 50}\nglobal: {query_log_file: q}\n\
                 scrape_configs: [{job_name: a, scrape_failure_log_file: f}]";
     let warnings = load(text).unwrap().warnings;
-    assert!(warnings.len() == 6 && warnings.iter().all(|text| text.contains("has no effect")), "{warnings:?}");
+    assert!(warnings.len() == 5 && warnings.iter().all(|text| text.contains("has no effect")), "{warnings:?}");
 }
 
 #[test]

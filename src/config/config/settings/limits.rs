@@ -37,6 +37,8 @@ section! {
         limits_per_label_set: List<LabelSetLimit> = List::default();
         /// Relabelling rules for pushed series.
         metric_relabel_configs: List<Relabel> = List::default();
+        /// Those rules move no series to a new tenant once the cluster has this many tenants.
+        max_tenants_from_labels: u32 = 1000;
         /// Labels that are removed from pushed series, after those rules.
         drop_labels: List<String> = List::default();
         /// Queries that get status 400, as in `[{pattern: '.*big.*', regex: true, reason: too slow}]`. Rules are never

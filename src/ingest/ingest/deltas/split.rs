@@ -8,7 +8,7 @@ use crate::ingest::limits::admit::describe;
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::delta::DeltaInterval;
 use crate::model::time::{format_duration_ms, format_time};
-use crate::model::{Batch, SeriesRow};
+use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow};
 use hashbrown::HashMap;
 
 /// At protocol level 11, older points are refused, because totals are not kept for their retries.
@@ -17,6 +17,12 @@ pub(crate) const MAX_POINT_AGE_MS: i64 = 3_600_000;
 /// Whether a batch from OTLP has delta rows.
 pub(crate) fn has_deltas(batch: &Batch) -> bool {
     batch.samples.iter().any(|sample| sample.start < 0) || batch.histograms.iter().any(|sample| sample.start < 0)
+}
+
+/// Whether a series of a batch with these samples and histograms is sent as deltas.
+pub(crate) fn is_delta((floats, histograms): (&[SampleRow], &[HistogramRow]), row: &SeriesRow) -> bool {
+    floats[row.samples.start as usize..row.samples.end as usize].iter().any(|sample| sample.start < 0)
+        || histograms[row.histograms.start as usize..row.histograms.end as usize].iter().any(|sample| sample.start < 0)
 }
 
 /// Returns the samples with the metadata, and the delta rows that are recent enough at `now_ms`.

@@ -11,7 +11,7 @@
 //!
 //! *Not here:* electing replicas (`alerting::replicated::elections`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
@@ -20,14 +20,15 @@ use futures::future::BoxFuture;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::admit::admit;
-use super::own_series::keep_own_series;
 use crate::config::Limits;
 use crate::error::{Error, Kind};
 use crate::ingest::backfill::live_from;
 use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
-use crate::ingest::{Ingest, IngestError, Origin};
+use crate::ingest::shaping::replace_labels;
+use crate::ingest::write::Write;
+use crate::ingest::{Ingest, IngestError};
 use crate::model::cold::CollectTree;
-use crate::model::labels::{LabelBounds, LabelIter, push_canonical, series_hash_seeded, tenant_seed};
+use crate::model::labels::{LabelBounds, LabelIter, SeriesHasher, push_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, METRIC_NAME, Selectors, SeriesRow, TenantId};
 
 /// A request fails as a whole if more replicas than this are rejected, for example by `limits.ha_max_clusters`,
@@ -123,11 +124,12 @@ impl Ingest {
     /// Stores a batch without the series of standbys.
     pub(crate) async fn store_elected(
         &self,
-        (origin, tenant, selectors): (Origin, &TenantId, Option<&Selectors>),
-        (batch, mut bounds): (&mut Batch, LabelBounds),
+        write: &Write<'_>,
+        (batch, bounds): (&mut Batch, LabelBounds),
         limits: &Limits,
         outcome: &mut WriteOutcome,
     ) -> Result<Option<HaRole>, IngestError> {
+        let (tenant, selectors) = (write.tenant, write.selectors.as_deref());
         let (verdicts, sent_label_bytes) =
             (self.judge_replicas((tenant, selectors), batch, limits).await?, batch.labels.len());
         let mut elected = elected_replicas(tenant, &verdicts);
@@ -135,12 +137,9 @@ impl Ingest {
         let mut dropped = apply_verdicts(batch, tenant, limits, &verdicts, &mut outcome.rejected);
         let result = {
             let mut store = pin!(async {
-                self.drop_covered_backlog(tenant, (batch, sent_label_bytes), limits, &contested, &mut dropped).await?;
-                let unwanted = self.shape(tenant, batch, &mut bounds);
-                self.admit_rate(tenant, batch, limits)?;
-                keep_own_series(batch, selectors, &mut outcome.rejected);
+                self.drop_covered_backlog(write, (batch, sent_label_bytes), limits, &contested, &mut dropped).await?;
                 // The bounds still hold: deduplication only removes labels, and never the metric name.
-                self.store_bounded((origin, tenant), (batch, bounds), outcome).await.map(|()| outcome.merge(&unwanted))
+                write.store_shaped((batch, bounds), limits, outcome).await
             });
             loop {
                 match tokio::time::timeout(SLOW_REQUEST, &mut store).await {
@@ -151,9 +150,11 @@ impl Ingest {
         };
         // A replica that is told to retry stays elected: the standby's copy of these samples is already dropped.
         if result.is_ok() && outcome.rejected.kind() == Some(Kind::Invalid) {
-            let admitted = batch.series.iter().filter(|row| batch.times_of(row).next().is_some());
-            let clusters: BTreeSet<&str> =
-                admitted.filter_map(|row| value_of(batch.labels_of(row), &limits.ha_cluster_label)).collect();
+            let (moved, mut clusters) = (write.moved.lock(), BTreeSet::new());
+            for batch in moved.iter().map(|part| &part.batch).chain([&*batch]) {
+                let admitted = batch.series.iter().filter(|row| batch.times_of(row).next().is_some());
+                clusters.extend(admitted.filter_map(|row| value_of(batch.labels_of(row), &limits.ha_cluster_label)));
+            }
             elected.retain(|one| outcome.samples + outcome.histograms > 0 && clusters.contains(&*one.replica.cluster));
         }
         self.renew_elections(&elected, selectors, limits);
@@ -264,7 +265,7 @@ impl Ingest {
     /// from a replica if [`keep_elected`] has put its labels behind the first `sent_label_bytes`.
     async fn drop_covered_backlog(
         &self,
-        tenant: &TenantId,
+        write: &Write<'_>,
         (batch, sent_label_bytes): (&mut Batch, usize),
         limits: &Limits,
         until_by_cluster: &BTreeMap<String, i64>,
@@ -279,14 +280,37 @@ impl Ingest {
             row.labels.start as usize >= sent_label_bytes && until.is_some_and(|until| t <= *until)
         };
         let backlog = batch.part_of(|row, s| is_backlog(row, s.t), |row, h| is_backlog(row, h.t), |_, _| false);
-        let stored = self.read_stored_values(tenant, &backlog, MAX_COVERED_GAP_MS, self.write_timeout()).await?;
-        let is_kept = |row: &SeriesRow, t: i64| !(is_backlog(row, t) && stored.covers(row.hash, t, MAX_COVERED_GAP_MS));
+        let covered = self.covered_samples(write, &backlog).await?;
+        let is_kept = |row: &SeriesRow, t: i64| !(is_backlog(row, t) && covered.contains(&(row.hash, t)));
         let kept = batch.part_of(|row, s| is_kept(row, s.t), |row, h| is_kept(row, h.t), |_, _| true);
         let sent = |count: fn(&SeriesRow) -> usize| batch.series.iter().map(count).sum::<usize>();
         dropped.samples += (sent(|row| row.samples.len()) - kept.samples.len()) as u64;
         dropped.histograms += (sent(|row| row.histograms.len()) - kept.histograms.len()) as u64;
         *batch = Batch { metadata: std::mem::take(&mut batch.metadata), ..kept };
         Ok(())
+    }
+
+    /// The hashes and times in `backlog` around which samples are stored, wherever relabelling puts their series.
+    async fn covered_samples(&self, write: &Write<'_>, backlog: &Batch) -> Result<HashSet<(u64, i64)>, IngestError> {
+        let (mut by_tenant, mut covered) = (BTreeMap::<String, Vec<_>>::new(), HashSet::new());
+        for row in &backlog.series {
+            if let Some((tenant, labels)) = self.as_stored(write.tenant, backlog.labels_of(row)) {
+                by_tenant.entry(tenant).or_default().push((row, labels));
+            }
+        }
+        for (name, rows) in by_tenant {
+            let Ok((tenant, _)) = write.rights_in(&name) else { continue };
+            let (mut part, hasher) = (backlog.with_series(rows.iter().map(|(row, _)| *row)), SeriesHasher::new(&name));
+            for (row, (_, labels)) in part.series.iter_mut().zip(&rows) {
+                replace_labels(row, &mut part.labels, labels, &hasher);
+            }
+            let stored = self.read_stored_values(&tenant, &part, MAX_COVERED_GAP_MS, self.write_timeout()).await?;
+            for (row, (sent, _)) in part.series.iter().zip(&rows) {
+                let times = part.times_of(row).filter(|t| stored.covers(row.hash, *t, MAX_COVERED_GAP_MS));
+                covered.extend(times.map(|t| (sent.hash, t)));
+            }
+        }
+        Ok(covered)
     }
 }
 

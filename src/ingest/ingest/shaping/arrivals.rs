@@ -116,7 +116,8 @@ impl Shaping {
             let Some((tenant, shaper)) = self.existing(&arrivals.tenant) else { continue };
             let (results, mut is_merged) = (shaper.results.read(), false);
             for new in &arrivals.series {
-                for rival in results.rivals(new.sent, new.result).filter(|rival| rival.first_us <= new.at_us) {
+                let rivals = results.rivals(new.sent, new.result).filter(|rival| !rival.is_delta);
+                for rival in rivals.filter(|rival| rival.first_us <= new.at_us) {
                     rival.has_rival.store(true, Relaxed);
                     is_merged |= rival.last_us.load(Relaxed) > new.at_us;
                 }

@@ -16,7 +16,7 @@ use super::machine::SharedShard;
 use crate::env::LongLock;
 use crate::ingest::stranded::StrandedHead;
 use crate::memory::Memory;
-use crate::meta::ShardMap;
+use crate::meta::{self, ShardMap};
 use crate::model::{Epoch, TenantId};
 use crate::raft::GroupId;
 
@@ -60,6 +60,15 @@ impl Shards {
     /// The current list of shards.
     pub fn all(&self) -> Arc<Vec<Arc<Shard>>> {
         self.list.load_full()
+    }
+
+    /// Whether the tenant has a table, or series in a head of this node.
+    #[doc(hidden)]
+    pub fn has_data(&self, state: &meta::State, tenant: &TenantId) -> bool {
+        let has_series = |shard: &Arc<Shard>| {
+            shard.state.lock_read().head.tenant_stats(tenant).is_some_and(|stats| stats.series > 0)
+        };
+        state.tables.get(tenant).is_some_and(|table| table.version.is_some()) || self.all().iter().any(has_series)
     }
 
     /// What this node has scraped and recorded since it lost its majority, unless it has one.

@@ -13,14 +13,6 @@ use crate::alertmanager::section::Section;
 /// Each integration has its own notification log in every group of its receiver.
 const MAX_TENANT_INTEGRATIONS: usize = 64;
 
-const UNSUPPORTED: [&str; 8] =
-    ["incidentio", "jira", "mattermost", "msteams", "rocketchat", "sns", "victorops", "webex"];
-
-/// The global settings of unsupported integrations. They load, because upstream's status lists some in every file.
-const UNUSED_GLOBALS: [&str; 4] = ["jira_api_url", "rocketchat_api_url", "victorops_api_url", "webex_api_url"];
-const UNUSED_GLOBAL_SECRETS: [&str; 4] =
-    ["mattermost_webhook_url", "rocketchat_token", "rocketchat_token_id", "victorops_api_key"];
-
 #[derive(Debug)]
 pub struct Receiver {
     pub name: String,
@@ -31,12 +23,6 @@ pub struct Receiver {
 }
 
 pub(super) fn read_all(top: &Section<'_>, global: &Section<'_>) -> Vec<Receiver> {
-    for key in UNUSED_GLOBALS {
-        global.text(key);
-    }
-    for key in UNUSED_GLOBAL_SECRETS {
-        global.secret_or_file(key);
-    }
     let (globals, global_bytes, mut names) = (Globals::read(global), global.bytes(), BTreeSet::new());
     let read_unique = |section: Section<'_>| {
         // Each integration may copy the global settings.
@@ -61,16 +47,10 @@ fn read(section: &Section<'_>, globals: &Globals) -> Receiver {
     if section.listed_items() > MAX_TENANT_INTEGRATIONS && !section.trust().is_operator() {
         section.fail("name", format!("receiver {name:?} has more than {MAX_TENANT_INTEGRATIONS} integrations"));
     }
-    for kind in UNSUPPORTED {
-        let key = format!("{kind}_configs");
-        if section.count(&key) > 0 {
-            let instead = match kind {
-                "msteams" => "msteamsv2_configs",
-                "mattermost" | "rocketchat" => "slack_configs with an incoming webhook",
-                _ => "webhook_configs, or an external Alertmanager",
-            };
-            section.fail(&key, format!("receiver {name:?}: {key} is not supported: use {instead}"));
-        }
+    // Microsoft has retired the connectors that it posts to.
+    if section.count("msteams_configs") > 0 {
+        let error = format!("receiver {name:?}: msteams_configs is not supported: use msteamsv2_configs");
+        section.fail("msteams_configs", error);
     }
     Receiver { name, labels, integrations: read_integrations(section, globals).into_iter().map(Arc::new).collect() }
 }

@@ -53,16 +53,9 @@ fn upstream_configurations() {
     for case in cases("alertmanager_configs.json", "cases") {
         let (name, text) = (&case["name"], case["config"].as_str().unwrap());
         let error = compile(text).err().unwrap_or_default();
-        let kinds = ["mattermost", "rocketchat", "sns", "victorops"];
-        let unsupported = kinds.iter().find(|kind| text.contains(&format!("{kind}_configs")));
-        match (unsupported, case["error"].as_str()) {
-            (Some(kind), expected) => {
-                let refusal = format!("{kind}_configs is not supported");
-                assert!(error.contains(&refusal), "{name}: {error}");
-                assert!(expected.is_some() || error.split("; ").all(|e| e.contains(&refusal)), "{name}: {error}");
-            }
-            (None, None) => assert_eq!(error, "", "{name}"),
-            (None, Some(expected)) => {
+        match case["error"].as_str() {
+            None => assert_eq!(error, "", "{name}"),
+            Some(expected) => {
                 assert!(error.contains(&*unknown.replace(expected, "$1: unknown key \"$2\"")), "{name}: {error}");
                 assert!(text.is_empty() || error.starts_with("line "), "{name}: {error}");
             }
@@ -138,7 +131,10 @@ fn errors_name_the_line_and_no_secret() {
         (with_routes("{group_wait: 30}"), "line 2: group_wait: expected a duration"),
         (with_routes("{repeat_interval: 300y}"), "expected a duration"),
         (with_routes("null"), "routes has an empty item"),
-        (format!("{MINIMAL}  jira_configs: [{{a: hunter2}}]"), "line 4: receiver \"r\": jira_configs is not supported"),
+        (
+            format!("{MINIMAL}  msteams_configs: [{{a: hunter2}}]"),
+            "line 4: receiver \"r\": msteams_configs is not supported",
+        ),
         (format!("{MINIMAL}  slak_configs: []"), "did you mean \"slack_configs\"?"),
     ] {
         let error = compile(&text).unwrap_err();

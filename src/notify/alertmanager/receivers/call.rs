@@ -4,9 +4,12 @@
 //!
 //! *Not here:* sending (`client`).
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use hyper::Method;
-use hyper::header::AUTHORIZATION;
+use futures::future::BoxFuture;
+use hyper::header::{AUTHORIZATION, HeaderName};
+use hyper::{HeaderMap, Method};
 use parking_lot::Mutex;
 use serde_json::Value;
 use url::form_urlencoded;
@@ -15,7 +18,7 @@ use super::attempt::Attempt;
 use super::render::Rendering;
 use super::secret::Secret;
 use crate::config::http::header_value;
-use crate::http_client::Request;
+use crate::http_client::{HttpClient, Request, Response};
 
 /// The settings of an integration that speaks HTTP.
 pub(super) trait Service: Send + Sync {
@@ -28,7 +31,15 @@ pub(super) trait Service: Send + Sync {
     fn login(&self) -> Option<&Login> {
         None
     }
+
+    /// Sends one request. A service that signs its requests does so here.
+    fn transmit<'a>(&'a self, client: &'a HttpClient, request: Request) -> BoxFuture<'a, Result<Response, String>> {
+        Box::pin(async move { client.send(&request).await })
+    }
 }
+
+/// Chooses the requests that follow an answer. An error ends the attempt.
+pub(super) type Sequel = Arc<dyn Fn(&Value) -> Result<Vec<Call>, Attempt> + Send + Sync>;
 
 /// Exchanges a secret for a token, which serves all calls until the service refuses it.
 pub(super) struct Login {
@@ -53,6 +64,8 @@ pub(super) enum Place {
     Url(&'static str),
     /// After this scheme.
     Authorization(&'static str),
+    /// As the value of this header, whose name is in lower case.
+    Header(&'static str),
     /// In a body that is an object with other fields.
     JsonField(&'static str),
     FormField(&'static str),
@@ -66,16 +79,26 @@ pub(super) struct Call {
     pub url: String,
     pub content_type: &'static str,
     pub body: Bytes,
+    pub headers: HeaderMap,
     pub secrets: Vec<(Place, Secret)>,
     /// A plainer request, for when the service rejects this one.
     pub fallback: Option<Box<Call>>,
+    pub sequel: Option<Sequel>,
 }
 
 impl Call {
     /// Posts JSON.
     pub(super) fn post(url: &str, body: String) -> Self {
-        let (url, body) = (url.to_owned(), body.into());
-        Self { method: Method::POST, url, content_type: "application/json", body, secrets: Vec::new(), fallback: None }
+        Self {
+            method: Method::POST,
+            url: url.to_owned(),
+            content_type: "application/json",
+            body: body.into(),
+            headers: HeaderMap::new(),
+            secrets: Vec::new(),
+            fallback: None,
+            sequel: None,
+        }
     }
 
     pub(super) fn post_to_secret(url: &Secret, body: String) -> Self {
@@ -91,20 +114,29 @@ impl Call {
         Self { fallback: Some(Box::new(fallback)), ..self }
     }
 
+    pub(super) fn then(self, sequel: impl Fn(&Value) -> Result<Vec<Self>, Attempt> + Send + Sync + 'static) -> Self {
+        Self { sequel: Some(Arc::new(sequel)), ..self }
+    }
+
     pub(super) fn with_fallbacks(&self) -> Vec<&Self> {
         std::iter::successors(Some(self), |call| call.fallback.as_deref()).collect()
     }
 
     /// Reads the secrets, and returns the request with them and their values.
     pub(super) async fn complete(&self) -> Result<(Request, Vec<String>), String> {
-        let (mut url, mut body, mut authorization, mut values) = (self.url.clone(), self.body.clone(), None, vec![]);
+        let (mut url, mut body, mut headers) = (self.url.clone(), self.body.clone(), self.headers.clone());
+        let mut values = Vec::new();
         for (place, secret) in &self.secrets {
             let value = secret.read().await?;
             let pair = |name| form_urlencoded::Serializer::new(String::new()).append_pair(name, &value).finish();
             match *place {
                 Place::Url(suffix) => url.extend([&value, suffix]),
                 Place::Authorization(scheme) => {
-                    authorization = Some((AUTHORIZATION, header_value(&AUTHORIZATION, &format!("{scheme} {value}"))?));
+                    headers.insert(AUTHORIZATION, header_value(&AUTHORIZATION, &format!("{scheme} {value}"))?);
+                }
+                Place::Header(name) => {
+                    let name = HeaderName::from_static(name);
+                    headers.insert(&name, header_value(&name, &value)?);
                 }
                 Place::JsonField(name) => {
                     let start = format!("{{\"{name}\":{},", Value::from(value.as_str()));
@@ -118,7 +150,7 @@ impl Call {
             values.push(value);
         }
         let mut request = Request { method: self.method.clone(), ..Request::post(&url, self.content_type, body)? };
-        request.headers.extend(authorization);
+        request.headers.extend(headers);
         Ok((request, values))
     }
 }

@@ -43,10 +43,12 @@ impl Client {
     /// Stops at the first call that fails.
     pub(super) async fn send(&self, service: &dyn Service, calls: &[Call], guard: Option<&AddressGuard>) -> Attempt {
         let mut attempt = Attempt::new(Verdict::Delivered, None, "");
-        for call in calls {
-            for call in call.with_fallbacks() {
+        let mut pending = Vec::from_iter(calls.iter().rev().cloned());
+        while let Some(next) = pending.pop() {
+            let mut body = Bytes::new();
+            for call in next.with_fallbacks() {
                 let result = self.call(service, call, guard).await;
-                attempt = result.unwrap_or_else(|error| Attempt::new(Verdict::Retry, None, error));
+                (attempt, body) = result.unwrap_or_else(|e| (Attempt::new(Verdict::Retry, None, e), Bytes::new()));
                 if attempt.verdict != Verdict::Rejected {
                     break;
                 }
@@ -54,33 +56,40 @@ impl Client {
             if attempt.verdict != Verdict::Delivered {
                 break;
             }
+            match next.sequel.map(|sequel| sequel(&json(&body))) {
+                Some(Ok(calls)) => pending.extend(calls.into_iter().rev()),
+                Some(Err(failed)) => return failed,
+                None => {}
+            }
         }
         attempt
     }
 
-    async fn call(&self, service: &dyn Service, call: &Call, guard: Option<&AddressGuard>) -> Result<Attempt, String> {
-        let Some(login) = service.login() else { return Ok(self.exchange(service, call, guard).await?.0) };
+    /// Like [`Self::exchange`], with the token of a service that needs one.
+    async fn call(
+        &self,
+        service: &dyn Service,
+        call: &Call,
+        guard: Option<&AddressGuard>,
+    ) -> Result<(Attempt, Bytes), String> {
+        let Some(login) = service.login() else { return self.exchange(service, call, guard).await };
         let with_token = |token: &Secret| call.clone().with(Place::Parameter(login.name), token);
-        let json = |body: &[u8]| serde_json::from_slice::<Value>(body).unwrap_or_default();
         let known = login.token.lock().as_ref().map(with_token);
         if let Some(call) = known {
             let (attempt, body) = self.exchange(service, &call, guard).await?;
             if !(login.is_refusal)(&json(&body)) {
-                return Ok(attempt);
+                return Ok((attempt, body));
             }
             *login.token.lock() = None;
         }
         let (attempt, body) = self.exchange(service, &login.call, guard).await.map_err(within("get a token"))?;
         if attempt.verdict != Verdict::Delivered {
-            let text = format!("get a token: {}", attempt.text);
-            return Ok(Attempt {
-                retry_after: attempt.retry_after,
-                ..Attempt::new(attempt.verdict, attempt.status, text)
-            });
+            let failed = Attempt::new(attempt.verdict, attempt.status, format!("get a token: {}", attempt.text));
+            return Ok((Attempt { retry_after: attempt.retry_after, ..failed }, body));
         }
         let token = Secret::Inline(json(&body)[login.name].as_str().ok_or("get a token: the answer has none")?.into());
         *login.token.lock() = Some(token.clone());
-        Ok(self.exchange(service, &with_token(&token), guard).await?.0)
+        self.exchange(service, &with_token(&token), guard).await
     }
 
     /// Also returns the body of the answer.
@@ -93,18 +102,19 @@ impl Client {
         let client = self.client(guard).await?;
         let (mut request, secrets) = call.complete().await?;
         request.max_response_bytes = MAX_RESPONSE_BYTES;
-        let mut response = match client.send(&request).await {
+        let url = request.url.clone();
+        let mut response = match service.transmit(&client, request).await {
             Ok(response) => response,
             Err(error) if AddressGuard::has_refused(&error) => {
                 return Ok((Attempt::new(Verdict::Rejected, None, error), Bytes::new()));
             }
-            Err(error) => return Err(redact(&error, &spellings(secrets, &request.url))),
+            Err(error) => return Err(redact(&error, &spellings(secrets, &url))),
         };
         let (attempt, body) = (judge(service, &response), response.body.clone().unwrap_or_default());
         if attempt.verdict == Verdict::Delivered {
             return Ok((attempt, body));
         }
-        response.secrets.extend(spellings(secrets, &request.url));
+        response.secrets.extend(spellings(secrets, &url));
         let failed = Attempt::new(attempt.verdict, attempt.status, response.describe().trim_end_matches(": "));
         Ok((Attempt { retry_after: retry_after(&response.headers, &body), ..failed }, body))
     }
@@ -120,6 +130,11 @@ impl Client {
         *current = Some((guard.cloned(), Arc::clone(&client)));
         Ok(client)
     }
+}
+
+/// Null if the body is no JSON.
+fn json(body: &[u8]) -> Value {
+    serde_json::from_slice(body).unwrap_or_default()
 }
 
 fn judge(service: &dyn Service, response: &Response) -> Attempt {

@@ -13,6 +13,8 @@ use super::settings::{secret, secret_url, url};
 use crate::alertmanager::section::Section;
 use crate::config::http::HttpSection;
 
+const VICTOROPS_API_URL: &str = "https://alert.victorops.com/integrations/generic/20131114/alert/";
+
 pub(crate) struct Globals {
     /// Serves the integrations without an `http_config` of their own.
     pub(super) client: Arc<Client>,
@@ -30,6 +32,15 @@ pub(crate) struct Globals {
     pub(super) wechat_api_url: Arc<str>,
     pub(super) wechat_api_secret: Option<Secret>,
     pub(super) wechat_api_corp_id: Option<Arc<str>>,
+    /// Empty if it is not set.
+    pub(super) jira_api_url: Arc<str>,
+    pub(super) mattermost_webhook_url: Option<Secret>,
+    pub(super) rocketchat_api_url: Arc<str>,
+    pub(super) rocketchat_token: Option<Secret>,
+    pub(super) rocketchat_token_id: Option<Secret>,
+    pub(super) victorops_api_url: Arc<str>,
+    pub(super) victorops_api_key: Option<Secret>,
+    pub(super) webex_api_url: Arc<str>,
 }
 
 impl Globals {
@@ -51,6 +62,14 @@ impl Globals {
             wechat_api_url: url(section, "wechat_api_url", &"https://qyapi.weixin.qq.com/cgi-bin/".into()),
             wechat_api_secret: secret(section, "wechat_api_secret"),
             wechat_api_corp_id: section.text("wechat_api_corp_id").map(Arc::from),
+            jira_api_url: url(section, "jira_api_url", &"".into()),
+            mattermost_webhook_url: secret_url(section, "mattermost_webhook_url"),
+            rocketchat_api_url: url(section, "rocketchat_api_url", &"https://open.rocket.chat/".into()),
+            rocketchat_token: secret(section, "rocketchat_token"),
+            rocketchat_token_id: secret(section, "rocketchat_token_id"),
+            victorops_api_url: url(section, "victorops_api_url", &VICTOROPS_API_URL.into()),
+            victorops_api_key: secret(section, "victorops_api_key"),
+            webex_api_url: url(section, "webex_api_url", &"https://webexapis.com/v1/messages".into()),
         };
         let has_webhook =
             globals.slack_api_url.as_ref().is_some_and(|url| url.inline() != Some(&globals.slack_app_url));

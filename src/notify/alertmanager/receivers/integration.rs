@@ -14,7 +14,10 @@ use super::client::Client;
 use super::email::{Email, Mail};
 use super::globals::Globals;
 use super::render::{Notification, Rendering};
-use super::services::{Discord, MsTeams, Opsgenie, PagerDuty, Pushover, Slack, Telegram, WeChat, Webhook};
+use super::services::{
+    Discord, IncidentIo, Jira, Mattermost, MsTeams, Opsgenie, PagerDuty, Pushover, RocketChat, Slack, Sns, Telegram,
+    VictorOps, WeChat, Webex, Webhook,
+};
 use super::settings;
 use crate::alertmanager::section::Section;
 use crate::config::http::ProxyConfig;
@@ -37,10 +40,17 @@ pub enum Kind {
     Telegram,
     MsTeamsV2,
     WeChat,
+    IncidentIo,
+    Jira,
+    Mattermost,
+    RocketChat,
+    Sns,
+    VictorOps,
+    Webex,
 }
 
 impl Kind {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 17] = [
         Self::Webhook,
         Self::Email,
         Self::PagerDuty,
@@ -51,6 +61,13 @@ impl Kind {
         Self::Telegram,
         Self::MsTeamsV2,
         Self::WeChat,
+        Self::IncidentIo,
+        Self::Jira,
+        Self::Mattermost,
+        Self::RocketChat,
+        Self::Sns,
+        Self::VictorOps,
+        Self::Webex,
     ];
 
     /// The key in a receiver.
@@ -66,6 +83,13 @@ impl Kind {
             Self::Telegram => "telegram_configs",
             Self::MsTeamsV2 => "msteamsv2_configs",
             Self::WeChat => "wechat_configs",
+            Self::IncidentIo => "incidentio_configs",
+            Self::Jira => "jira_configs",
+            Self::Mattermost => "mattermost_configs",
+            Self::RocketChat => "rocketchat_configs",
+            Self::Sns => "sns_configs",
+            Self::VictorOps => "victorops_configs",
+            Self::Webex => "webex_configs",
         }
     }
 
@@ -130,7 +154,7 @@ pub(crate) fn read_integrations(receiver: &Section, globals: &Globals) -> Vec<In
                 index,
                 send_resolved: section
                     .boolean("send_resolved")
-                    .unwrap_or(!matches!(kind, Kind::Email | Kind::Slack | Kind::WeChat)),
+                    .unwrap_or(!matches!(kind, Kind::Email | Kind::Slack | Kind::WeChat | Kind::RocketChat)),
                 timeout: read_timeout(&section),
                 channel: read_channel(kind, &section, globals),
             });
@@ -160,6 +184,13 @@ fn read_channel(kind: Kind, section: &Section, globals: &Globals) -> Channel {
         Kind::Telegram => Box::new(Telegram::read(section, globals)),
         Kind::MsTeamsV2 => Box::new(MsTeams::read(section)),
         Kind::WeChat => Box::new(WeChat::read(section, globals)),
+        Kind::IncidentIo => Box::new(IncidentIo::read(section, own_http.as_ref())),
+        Kind::Jira => Box::new(Jira::read(section, globals)),
+        Kind::Mattermost => Box::new(Mattermost::read(section, globals)),
+        Kind::RocketChat => Box::new(RocketChat::read(section, globals)),
+        Kind::Sns => Box::new(Sns::read(section)),
+        Kind::VictorOps => Box::new(VictorOps::read(section, globals)),
+        Kind::Webex => Box::new(Webex::read(section, globals, own_http.as_ref())),
     };
     let Some(mut http) = own_http else { return Channel::Http(service, Arc::clone(&globals.client)) };
     // Upstream makes this exception for Teams alone.

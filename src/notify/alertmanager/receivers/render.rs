@@ -6,6 +6,7 @@
 //! *Not here:* templates whose output has a syntax (`structured`).
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use serde_json::{Map, Value};
@@ -16,7 +17,7 @@ use crate::alertmanager::section::Section;
 use crate::alertmanager::template::{Data, Renderer, Templates};
 
 /// For the fields whose service documents no limit.
-const DEFAULT_MAX_CHARS: usize = 8000;
+pub(super) const DEFAULT_MAX_CHARS: usize = 8000;
 /// For each list of fields, links or the like.
 pub(super) const MAX_ITEMS: usize = 100;
 /// A UTF-16 unit takes at most this much in UTF-8.
@@ -59,7 +60,7 @@ impl<'a> Rendering<'a> {
         Self { notification: *notification, renderer, fallback, error: OnceCell::new() }
     }
 
-    /// The id of the group's incident at PagerDuty and Opsgenie.
+    /// The id of the group's incident or issue.
     pub(super) fn incident_key(&self) -> String {
         Sha256::digest(self.group_key).iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -95,6 +96,15 @@ pub(super) fn read_list<T>(section: &Section, key: &str, read: impl Fn(&Section)
         section.fail(key, format!("at most {MAX_ITEMS} {key} are allowed"));
     }
     items.iter().map(read).collect()
+}
+
+/// Reads a mapping of templates.
+pub(super) fn read_map(section: &Section, key: &str) -> BTreeMap<String, String> {
+    let templates = section.map(key, |map, name| map.template(name, ""));
+    if templates.len() > MAX_ITEMS {
+        section.fail(key, format!("at most {MAX_ITEMS} {key} are allowed"));
+    }
+    templates
 }
 
 /// Describes a setting that becomes one string of a message.
@@ -173,6 +183,11 @@ impl Object {
 
     pub(super) fn set(&mut self, name: &str, value: impl Into<Value>) {
         self.0.insert(name.to_owned(), value.into());
+    }
+
+    pub(super) fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self.set(name, value);
+        self
     }
 
     /// Leaves an empty list out.

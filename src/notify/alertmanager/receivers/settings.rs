@@ -11,6 +11,7 @@ use url::Url;
 
 use super::secret::Secret;
 use crate::alertmanager::section::Section;
+use crate::config::http::HttpConfig;
 use crate::model::time::parse_go_duration;
 
 /// Reads `key` or `key_file`.
@@ -57,4 +58,22 @@ pub(super) fn duration(section: &Section, key: &str) -> Option<Duration> {
         section.fail(key, "expected a duration such as 500ms, 1.5s or 1h30m");
     }
     duration
+}
+
+/// 0 means all.
+pub(super) fn max_alerts(section: &Section) -> usize {
+    usize::try_from(section.int("max_alerts").unwrap_or(0)).unwrap_or_else(|_| {
+        section.fail("max_alerts", "max_alerts must not be negative");
+        0
+    })
+}
+
+/// Appends a path to the URL of an API, whether or not that ends in a slash.
+pub(super) fn endpoint(api_url: &str, path: &str) -> String {
+    format!("{}/{path}", api_url.trim_end_matches('/'))
+}
+
+/// Whether `authorization` is set, in any of its forms.
+pub(super) fn has_bearer(http: &HttpConfig) -> bool {
+    http.authorization.is_some() || !http.bearer_token.0.is_empty() || http.bearer_token_file.is_some()
 }

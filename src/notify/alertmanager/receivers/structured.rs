@@ -35,6 +35,14 @@ pub(super) fn render_url(renderer: &Renderer, source: &str) -> Result<String, St
     }))
 }
 
+/// Encodes a text as one segment of a URL's path.
+pub(super) fn path_segment(text: &str) -> String {
+    match text {
+        "." | ".." => text.replace('.', "%252E"),
+        _ => utf8_percent_encode(text, ESCAPED_IN_URLS).to_string(),
+    }
+}
+
 fn replace_spans<'a>(text: &'a str, spans: &[Range<usize>], push: &mut dyn FnMut(&mut String, &'a str)) -> String {
     let (mut replaced, mut end) = (String::new(), 0);
     for span in spans.iter().filter(|span| !span.is_empty()) {

@@ -89,6 +89,10 @@ impl<'a> Section<'a> {
         self.get(key).is_some()
     }
 
+    pub(crate) fn is_mapping(&self, key: &str) -> bool {
+        self.get(key).is_some_and(|node| matches!(node.kind, YamlKind::Map(_)))
+    }
+
     pub(crate) fn text(&self, key: &str) -> Option<String> {
         self.text_of(key, self.get(key)?).map(str::to_owned)
     }

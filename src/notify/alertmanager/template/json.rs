@@ -17,9 +17,15 @@ use crate::template::value::{MAX_TEXT_BYTES, TemplateValue};
 impl Data {
     /// The body of a webhook request. `truncated_alerts` counts the alerts that `max_alerts` has left out.
     pub fn webhook_json(&self, group_key: &str, truncated_alerts: usize) -> String {
+        self.versioned_json("4", group_key, truncated_alerts)
+    }
+
+    /// Like [`Self::webhook_json`], for a service that numbers the format itself.
+    pub(crate) fn versioned_json(&self, version: &str, group_key: &str, truncated_alerts: usize) -> String {
         let mut out = String::new();
         push_unclosed_data(&mut out, self);
-        push_field(&mut out, r#","version":"4","groupKey":"#, group_key);
+        push_field(&mut out, r#","version":"#, version);
+        push_field(&mut out, r#","groupKey":"#, group_key);
         out.extend([r#","truncatedAlerts":"#, itoa::Buffer::new().format(truncated_alerts), "}\n"]);
         out
     }

@@ -75,6 +75,13 @@ impl QueryEvaluator<'_> {
 }
 
 impl CachedQuery<'_> {
+    /// Whether the query reads other servers, whose deletes and late samples the cache would not notice.
+    fn asks_servers(&self, engine: &Engine) -> bool {
+        let evaluator = &self.evaluator;
+        let reaches = || engine.plan(&evaluator.ast, self.times).is_ok_and(|plan| evaluator.reaches_secondaries(&plan));
+        evaluator.remote_tenants().next().is_some() || (evaluator.has_secondaries() && reaches())
+    }
+
     /// Adapts the request to moved steps and to estimates. `None` bypasses the cache.
     fn moved_request(&self, asked: &CacheRequest, engine: &Engine) -> Option<CacheRequest> {
         let (grid, ast) = (self.times.grid(), &self.evaluator.ast);
@@ -97,7 +104,9 @@ impl Attempts for CachedQuery<'_> {
         let active = self.evaluator.active;
         active.budget.set_held(self.held);
         self.evaluator.engine = engine.clone();
-        let Some((cache, asked)) = &self.cache else { return self.evaluator.run(self.times) };
+        let Some((cache, asked)) = self.cache.as_ref().filter(|_| !self.asks_servers(engine)) else {
+            return self.evaluator.run(self.times);
+        };
         let moved =
             (engine.borders().is_some() || asked.grid != self.times.grid()).then(|| self.moved_request(asked, engine));
         let evaluator = &mut self.evaluator;

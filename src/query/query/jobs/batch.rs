@@ -45,11 +45,11 @@ pub type TimedResult = (Result<QueryValue, String>, Duration);
 
 /// Returns the result of a batched query, or `None` if running it alone might give a different one.
 pub fn definitive_result(result: Result<QueryValue, QueryError>) -> Option<Result<QueryValue, String>> {
-    let needs_bucket = RuleQuery::current().is_some_and(|rule| rule.take_bucket_failure());
+    let is_outside = RuleQuery::current().is_some_and(|rule| rule.take_outside_failure());
     match result {
         Ok(value) => Some(Ok(value)),
         Err(e @ QueryError::Eval(EvalError::Query(_) | EvalError::Duration(_))) => Some(Err(e.to_string())),
-        Err(e) => needs_bucket.then(|| Err(e.to_string())),
+        Err(e) => is_outside.then(|| Err(e.to_string())),
     }
 }
 

@@ -9,8 +9,11 @@
 //! *Not here:* tracking columns (`promql::exec::control`).
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
 
 use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
@@ -103,6 +106,8 @@ pub struct QueryBudget {
     peak: AtomicU64,
     limit: u64,
     cancel: CancelToken,
+    /// Those of a look-up, whose results have no place for them.
+    warnings: Mutex<BTreeSet<String>>,
 }
 
 impl QueryBudget {
@@ -117,7 +122,17 @@ impl QueryBudget {
             peak: AtomicU64::new(0),
             limit,
             cancel,
+            warnings: Mutex::default(),
         }
+    }
+
+    pub(in crate::query) fn warn(&self, text: String) {
+        self.warnings.lock().insert(text);
+    }
+
+    #[doc(hidden)]
+    pub fn warnings(&self) -> BTreeSet<String> {
+        self.warnings.lock().clone()
     }
 
     #[doc(hidden)]

@@ -30,7 +30,7 @@ pub fn with_external<'a>(stored: &'a str, external: &Labels, out: &'a mut String
     out
 }
 
-pub(super) fn outgoing(stored: Labels, external: &Labels) -> Labels {
+pub(in crate::query) fn outgoing(stored: Labels, external: &Labels) -> Labels {
     if external.is_empty() {
         return stored;
     }

@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 
 use super::lookup_results::{LookupItem, LookupResults};
@@ -24,10 +24,13 @@ use crate::model::{Exemplar, Labels, Matcher, MetadataRow, ORIGINAL_TENANT_LABEL
 use crate::query::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use crate::query::querier::Querier;
 use crate::query::remote::wire::HeadQuery;
+use crate::query::servers::lookups::RemoteSearch;
 use crate::query::storage::blocks::Files;
 use crate::query::storage::federated::Branch;
 use crate::query::storage::rollups::TableBlocks;
 use crate::store::catalog::TableSnapshot;
+
+const SERVERS_IN_FLIGHT: usize = 32;
 
 /// One selector of a look-up.
 #[derive(Clone, Copy)]
@@ -56,13 +59,20 @@ impl<T: LookupItem> HeadItems<'_, '_, T> {
 /// Turns what a branch has stored into a result.
 type Present<T> = fn(&Branch, T) -> T;
 
-/// An item that blocks can list.
+/// An item that blocks and other servers can list.
 trait FromBlock: LookupItem + Send + Sync + 'static {
     fn search<'a>(
         block: OpenBlock,
         search: BlockSearch<'a>,
         add: AddItem<'a, Self>,
     ) -> BoxFuture<'a, block::Result<()>>;
+
+    /// Finds at least `limit` items on another server.
+    fn ask<'a>(
+        search: RemoteSearch<'a>,
+        kind: HeadPartKind<'a>,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Self>, Error>>;
 }
 
 impl FromBlock for Labels {
@@ -73,6 +83,10 @@ impl FromBlock for Labels {
     ) -> BoxFuture<'a, block::Result<()>> {
         let mut add = move |series: SeriesRow| add(series.labels);
         async move { block.for_each_series(search.matchers, search.range, &mut add).await }.boxed()
+    }
+
+    fn ask<'a>(search: RemoteSearch<'a>, _: HeadPartKind<'a>, limit: usize) -> BoxFuture<'a, Result<Vec<Self>, Error>> {
+        search.series(limit).boxed()
     }
 }
 
@@ -97,6 +111,10 @@ impl FromBlock for String {
     ) -> BoxFuture<'a, block::Result<()>> {
         let (admit, add) = (search.admission(), move |text: &str| add(text.to_owned()));
         async move { block.label_texts(search.label(), (search.matchers, search.range), &admit, &add).await }.boxed()
+    }
+
+    fn ask<'a>(search: RemoteSearch<'a>, kind: HeadPartKind<'a>, _: usize) -> BoxFuture<'a, Result<Vec<Self>, Error>> {
+        search.texts(if let HeadPartKind::Values(name) = kind { Some(name) } else { None }).boxed()
     }
 }
 
@@ -137,7 +155,19 @@ impl Querier {
         budget: &QueryBudget,
     ) -> Result<Vec<Labels>, Error> {
         let Some(range) = budget.visible(range) else { return Ok(Vec::new()) };
-        self.find_series(tenant, selectors, (range, limit), budget).await
+        let mut found = self.find_series(tenant, selectors, (range, limit), budget).await?;
+        // As in Prometheus, secondaries take part in this look-up only.
+        if tenant.members().iter().any(|member| self.config.has_secondaries(member)) {
+            for branch in branches(tenant, distinct_selectors(selectors, budget), budget) {
+                let secondary = self.select_secondaries(&branch.tenant, (&branch.matchers, range), budget).await?;
+                found.extend(secondary.labels().map(|labels| branch.labelled(labels.clone())));
+                secondary.warnings.into_iter().for_each(|text| budget.warn(text));
+            }
+            found.sort_unstable();
+            found.dedup();
+            found.truncate(limit);
+        }
+        Ok(found)
     }
 
     async fn find_series(
@@ -242,7 +272,16 @@ impl Querier {
         // The label that a union adds can change the order.
         let reduction = (kind == HeadPartKind::Labels && !tenant.is_union()).then_some(Reduction::First(limit));
         let found = Mutex::new(LookupResults::new(limit, budget));
-        for branch in branches(tenant, distinct_selectors(selectors, budget), budget) {
+        let (remote, stored): (Vec<_>, Vec<_>) = branches(tenant, distinct_selectors(selectors, budget), budget)
+            .partition(|branch| self.config.is_remote(&branch.tenant));
+        for some in remote.chunks(SERVERS_IN_FLIGHT) {
+            let asks =
+                Vec::from_iter(some.iter().map(|branch| T::ask(self.search_of(branch, range, budget), kind, limit)));
+            for (branch, items) in some.iter().zip(try_join_all(asks).await?) {
+                found.lock().extend(items.into_iter().map(|item| present(branch, item)))?;
+            }
+        }
+        for branch in stored {
             let Branch { tenant, matchers, .. } = &branch;
             let query = HeadQuery { tenant, kind, reduction, matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
@@ -259,6 +298,10 @@ impl Querier {
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
         Ok(found.into_inner().into_sorted().into_iter().collect())
+    }
+
+    fn search_of<'a>(&'a self, branch: &'a Branch, range: TimeRange, budget: &'a QueryBudget) -> RemoteSearch<'a> {
+        RemoteSearch { querier: self, tenant: &branch.tenant, matchers: &branch.matchers, range, budget }
     }
 
     /// Whether only a rollup is left at time `t` of any series that matches one of the selectors.
@@ -299,7 +342,14 @@ impl Querier {
             });
             found.map(|()| rows)
         };
+        let mut of_servers = Vec::new();
         for member in tenant.members() {
+            if self.config.is_remote(&member) {
+                let search =
+                    RemoteSearch { querier: self, tenant: &member, matchers: &[], range: TimeRange::all(), budget };
+                of_servers.append(&mut search.metadata(metric).boxed().await?);
+                continue;
+            }
             let query = HeadQuery::all(&member, HeadPartKind::Metadata(metric));
             heads.extend(self.read_heads(&local, query, budget, read_head).await?);
         }
@@ -312,7 +362,8 @@ impl Querier {
         heads.sort_by_key(|head| std::cmp::Reverse(head.group.shard().map(|(epoch, _)| epoch)));
         let rows = heads.into_iter().map(|h| h.found).collect::<Result<Vec<_>, Error>>()?;
         let mut seen = HashSet::new();
-        let mut rows = Vec::from_iter(rows.into_iter().flatten().filter(|row| seen.insert(row.clone())));
+        let mut rows =
+            Vec::from_iter(rows.into_iter().flatten().chain(of_servers).filter(|row| seen.insert(row.clone())));
         if budget.reader.filter.is_some() {
             // Metadata belongs to no series, so it goes with the names that the reader has lately had.
             let recent = TimeRange::new(budget.now_ms().saturating_sub(DAY_MS), i64::MAX);
@@ -338,6 +389,12 @@ impl Querier {
         for branch in branches(tenant, selectors, budget) {
             budget.check()?;
             let branch @ Branch { tenant, matchers, .. } = &branch;
+            if self.config.is_remote(tenant) {
+                for (labels, exemplars) in self.search_of(branch, range, budget).exemplars().boxed().await? {
+                    add_exemplars(&mut all, branch.labelled(labels), exemplars, budget)?;
+                }
+                continue;
+            }
             let query = HeadQuery { tenant, kind: HeadPartKind::Exemplars, reduction: None, matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.exemplars(matchers, range);
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;

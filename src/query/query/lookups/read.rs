@@ -23,9 +23,11 @@ use crate::error::{Error, Kind};
 use crate::model::{Columns, Histogram, Labels, Matcher, TimeRange};
 use crate::promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
 use crate::proto::{encode_nested, encode_signed, prometheus as wire};
+use crate::query::evaluation::resolution::Resolution;
 use crate::query::frontend::{Queries, check_length};
 use crate::query::jobs::active::{ActiveQuery, JobOutput, QueryJob};
 use crate::query::reader::Reader;
+use crate::query::storage::rollups::EXPIRED_WARNING;
 use crate::query::storage::source::TenantSource;
 
 /// Maximum samples per query in a `SAMPLES` (not chunked) response.
@@ -42,13 +44,22 @@ pub struct ReadQuery {
     pub range: TimeRange,
 }
 
+/// How the queries of a request are answered.
+#[derive(Debug, Clone, Default)]
+#[doc(hidden)]
+pub struct ReadOptions {
+    /// The series get those of these labels that they lack.
+    pub external: Labels,
+    /// Unless it is `Raw`, a query fails if it needs samples of which only rollups are left.
+    pub resolution: Resolution,
+}
+
 impl Queries {
     /// Returns an encoded `ReadResponse`, for an unrestricted reader.
     pub async fn read_samples(&self, job: QueryJob, queries: Vec<ReadQuery>) -> Result<JobOutput<Vec<u8>>, Error> {
-        self.read_samples_as(&Reader::UNRESTRICTED, job, queries, Labels::empty()).await
+        self.read_samples_as(&Reader::UNRESTRICTED, job, queries, ReadOptions::default()).await
     }
 
-    /// The series get the `external` labels that they lack.
     #[metrolith_macros::boxed]
     #[doc(hidden)]
     pub async fn read_samples_as(
@@ -56,10 +67,11 @@ impl Queries {
         reader: &Reader,
         job: QueryJob,
         queries: Vec<ReadQuery>,
-        external: Labels,
+        ReadOptions { external, resolution }: ReadOptions,
     ) -> Result<JobOutput<Vec<u8>>, Error> {
-        self.job(reader, job, None, move |querier, active, runtime| {
-            let (source, mut response) = (querier.source(active), Vec::new());
+        self.job(&Reader { is_server: true, ..reader.clone() }, job, None, move |querier, active, runtime| {
+            let (source, mut response) =
+                (querier.source(active).with_rollups(resolution == Resolution::Auto), Vec::new());
             for query in queries {
                 let found = select(&source, query, &external, active, runtime)?;
                 let result = encode_samples(found, active)?;
@@ -82,23 +94,23 @@ impl Queries {
         job: QueryJob,
         queries: Vec<ReadQuery>,
     ) -> mpsc::Receiver<Result<Bytes, Error>> {
-        self.read_chunks_as(&Reader::UNRESTRICTED, job, queries, Labels::empty())
+        self.read_chunks_as(&Reader::UNRESTRICTED, job, queries, ReadOptions::default())
     }
 
-    /// The series get the `external` labels that they lack.
     #[doc(hidden)]
     pub fn read_chunks_as(
         self: &Arc<Self>,
         reader: &Reader,
         job: QueryJob,
         queries: Vec<ReadQuery>,
-        external: Labels,
+        ReadOptions { external, resolution }: ReadOptions,
     ) -> mpsc::Receiver<Result<Bytes, Error>> {
         let (frames, receiver) = mpsc::channel(BUFFERED_FRAMES);
-        let (this, reader, error_sender) = (Arc::clone(self), reader.clone(), frames.clone());
+        let (this, error_sender) = (Arc::clone(self), frames.clone());
+        let reader = Reader { is_server: true, ..reader.clone() };
         spawn(async move {
             let work = this.job(&reader, job, None, move |querier, active, runtime| {
-                let source = querier.source(active);
+                let source = querier.source(active).with_rollups(resolution == Resolution::Auto);
                 queries.into_iter().enumerate().try_for_each(|(index, query)| {
                     let found = select(&source, query, &external, active, runtime)?;
                     send_chunks(found, index as i64, active, &|frame| send(&frames, frame, active, runtime))
@@ -135,6 +147,12 @@ fn select(
     let matchers = query.matchers.into_iter().map(|matcher| for_stored_series(matcher, external)).collect();
     let request = SelectRequest { matchers, sight: query.range.into() };
     let found = runtime.wait_for(source.select(&request))?;
+    // The protocol cannot warn.
+    if source.reads_rollups() && found.warnings.iter().any(|warning| warning == EXPIRED_WARNING) {
+        let message =
+            "raw samples in this range have expired, and remote read cannot return their rollups: start later";
+        return Err(Error::new(Kind::Expired, message));
+    }
     active.record_cost(|s| s.series += found.series.len() as u64);
     active.budget.charge((found.series.len() * external.canonical().len()) as u64)?;
     Ok(SeriesSet { series: all_outgoing(found.series, external, query.range), warnings: found.warnings })

@@ -66,7 +66,7 @@ impl QueryEvaluator<'_> {
             // The query reports the error if it needs that file. The replicas may not.
             Err(e) if matches!(e.kind, Kind::Corrupt | Kind::Unavailable) => {
                 if let Some(rule) = RuleQuery::current() {
-                    rule.take_bucket_failure();
+                    rule.take_outside_failure();
                 }
                 Ok(Estimate::default())
             }

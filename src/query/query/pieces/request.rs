@@ -126,9 +126,9 @@ impl Request {
         let capped =
             |requested: u64, limit: usize| usize::try_from(requested).map_or(limit, |requested| requested.min(limit));
         Ok(Self {
-            tenant: TenantId::one_or_union(&request.tenant)?,
+            tenant: TenantId::from_peer(&request.tenant)?,
             source_tenants: source_tenants.collect::<Result<_, _>>()?,
-            reader: Reader { name: None, filter: filter.transpose()? },
+            reader: Reader { filter: filter.transpose()?, ..Reader::UNRESTRICTED },
             grid: StepGrid { start: *start, end: *end, step: *step },
             parser_options: ParseOptions {
                 experimental_functions: request.experimental_functions,

@@ -35,13 +35,15 @@ impl Scheduler for PieceScheduler<'_, '_> {
     fn run(&mut self, work: &Work<'_>) -> Result<Results, Error> {
         let (budget, held) = (&self.query.active.budget, self.query.active.budget.held());
         let (mut results, mut failed) = (work.no_results()?, BTreeSet::new());
-        let mut missing = Ok(Vec::from_iter(self.route.layout.shards()));
+        let has_shards = self.query.remote_tenants().count() < self.query.source.tenants().len();
+        let mut missing = Ok(Vec::from_iter(self.route.layout.shards().filter(|_| has_shards)));
         while let Some(shards) = missing.as_ref().ok().filter(|shards| !shards.is_empty() && !work.is_void(&results)) {
             let shares = self.place(work, shards, &failed);
             missing = self.run_shares(work, &shares, &mut results, &mut failed);
         }
+        let outcome = missing.and_then(|_| self.query.evaluate_on_servers(work, &mut results));
         budget.set_held(held);
-        missing.map(|_| results)
+        outcome.map(|()| results)
     }
 }
 

@@ -98,7 +98,7 @@ impl Queries {
         };
         self.job(&reader, job, None, work).await.map_err(|e: Error| match RuleQuery::current() {
             // After `Unavailable` the caller would ask each replica in turn, and each would wait for the bucket.
-            Some(rule) if rule.take_bucket_failure() => Error::new(Kind::Limited, e.message),
+            Some(rule) if rule.take_outside_failure() => Error::new(Kind::Limited, e.message),
             _ => e,
         })
     }

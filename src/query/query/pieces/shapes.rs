@@ -82,7 +82,9 @@ impl QueryEvaluator<'_> {
         let plan = with_charge(budget, PLAN_BYTES_PER_NODE * plan_nodes, || Ok(engine.plan(&self.ast, times)?))?;
         charge(budget, plan.heap_bytes())?;
         let reads_nothing = plan.requests.iter().all(|request| request.sight.range.is_empty());
-        let route = if plan.is_raw() || reads_nothing { None } else { Some(self.route(engine, &plan)?) };
+        // The series of a secondary merge with local ones, whose shards it does not know.
+        let is_whole = plan.is_raw() || reads_nothing || self.reaches_secondaries(&plan);
+        let route = if is_whole { None } else { Some(self.route(engine, &plan)?) };
         // Without shards, the read reports that the shard map is missing.
         let route = route.filter(|route| route.layout.shards().next().is_some());
         let shape = route.as_ref().map_or(Shape::Whole, |route| self.first_shape(&plan, route));
@@ -145,7 +147,8 @@ impl QueryEvaluator<'_> {
         if copies_many || route.estimate.samples.iter().sum::<u64>() / route.samples_per_node > 1 {
             return Shape::Large { part_factor: 0 };
         }
-        if is_divided { Shape::SmallOnPeers } else { Shape::Small }
+        // Other servers get their aggregations from a divided plan.
+        if is_divided || self.remote_tenants().next().is_some() { Shape::SmallOnPeers } else { Shape::Small }
     }
 
     /// Estimates the series of each request of a large query, and adds the heads to the estimate of its samples.

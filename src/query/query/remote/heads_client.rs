@@ -30,6 +30,7 @@ use crate::peers::{PeerError, Timing};
 use crate::proto::v1::{HeadFloors, ReadHeadReply, ReadHeadRequest};
 use crate::query::jobs::budget::{ChargeGuard, QueryBudget};
 use crate::query::rule::RuleQuery;
+use crate::query::servers::replicas::Servers;
 use crate::raft::GroupId;
 
 /// Back-off between rounds of trying every replica: about five seconds in total.
@@ -61,6 +62,8 @@ pub struct RemoteHeads {
     avoided_by_clients: AvoidedNodes,
     /// While the bucket is away, a node that fails dashboards may still have a rule's blocks in its cache.
     avoided_by_rules: AvoidedNodes,
+    /// Servers outside the cluster. They are here because `Querier`'s fields are part of the public interface.
+    pub(in crate::query) servers: Servers,
 }
 
 /// A part of a shard's head.
@@ -88,8 +91,8 @@ pub(crate) enum RemoteReadError {
 impl RemoteHeads {
     pub fn new(read_head: ReadHeadRpc, clock: Arc<dyn Clock>) -> Self {
         let [avoided_by_clients, avoided_by_rules] = [AVOID_DURATION; 2].map(AvoidedNodes::new);
-        let timing = Timing::default();
-        Self { read_head, backoff_ms: &BACKOFF_MS, clock, timing, quorum: None, avoided_by_clients, avoided_by_rules }
+        let (timing, servers, backoff_ms) = (Timing::default(), Servers::new(Arc::clone(&clock)), &BACKOFF_MS);
+        Self { read_head, backoff_ms, clock, timing, quorum: None, avoided_by_clients, avoided_by_rules, servers }
     }
 
     /// Enables failing early on shards without a majority, probing nodes through `meta`.

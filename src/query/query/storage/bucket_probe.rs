@@ -10,23 +10,22 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
 use futures::FutureExt;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::env::work::spawn;
 use crate::error::{Error, Kind};
+use crate::query::probe::Probe;
 use crate::query::rule::RuleQuery;
 use crate::store::fetch_stats::{self, FetchTotals};
 use crate::store::layout;
 
-/// How often a waiting read starts a probe, and the pause between the attempts of a probe.
+/// How often a waiting read starts a probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Shorter than the idle timeout of `store::fail_fast`, so that a probe never makes other reads fail.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -42,9 +41,8 @@ pub(in crate::query) enum BucketRead {
     Blocks,
 }
 
-/// Holds the start of the running probe.
 #[derive(Default)]
-pub(in crate::query) struct BucketProbe(Arc<Mutex<Option<Instant>>>);
+pub(in crate::query) struct BucketProbe(Probe);
 
 impl BucketProbe {
     /// Awaits `read`. In a rule's query it fails if `bucket` is unavailable, and records that in the query's mark.
@@ -75,7 +73,7 @@ impl BucketProbe {
         });
         match guarded.await {
             Err(e) if e.kind == Kind::Unavailable => {
-                rule.record_bucket_failure();
+                rule.record_outside_failure();
                 Err(Error::new(Kind::Unavailable, format!("{BUCKET_FAILURE}: {e}")))
             }
             result => result,
@@ -92,15 +90,12 @@ impl BucketProbe {
     }
 
     pub(in crate::query) fn is_silent_for(&self, duration: Duration) -> bool {
-        self.0.lock().is_some_and(|since| since.elapsed() >= duration)
+        self.0.is_silent_for(duration)
     }
 
     fn start(&self, bucket: &Arc<dyn ObjectStore>) {
-        let mut since = self.0.lock();
-        if since.is_none() {
-            *since = Some(Instant::now());
-            spawn(probe(Arc::clone(bucket), Arc::downgrade(&self.0)));
-        }
+        let bucket = Arc::clone(bucket);
+        self.0.start(move || is_answering(Arc::clone(&bucket)).boxed());
     }
 }
 
@@ -108,19 +103,10 @@ fn fetch_totals() -> FetchTotals {
     fetch_stats::current().map(|stats| stats.totals()).unwrap_or_default()
 }
 
-/// Runs until the bucket answers or the node stops.
-async fn probe(bucket: Arc<dyn ObjectStore>, since: Weak<Mutex<Option<Instant>>>) {
+async fn is_answering(bucket: Arc<dyn ObjectStore>) -> bool {
     // The key of a real object: S3 servers on a file system answer 500 for a prefix. "Not found" is an answer too.
-    let key = Path::from(layout::OWNER);
-    loop {
-        let answer = timeout(ATTEMPT_TIMEOUT, bucket.head(&key)).await;
-        let Some(since) = since.upgrade() else { return };
-        if !matches!(answer, Err(_) | Ok(Err(object_store::Error::Generic { .. }))) {
-            *since.lock() = None;
-            return;
-        }
-        sleep(PROBE_INTERVAL).await;
-    }
+    let answer = timeout(ATTEMPT_TIMEOUT, bucket.head(&Path::from(layout::OWNER))).await;
+    !matches!(answer, Err(_) | Ok(Err(object_store::Error::Generic { .. })))
 }
 
 #[cfg(test)]
@@ -138,7 +124,7 @@ mod tests {
         let (rule, started) = (RuleQuery::new(Duration::from_secs(2)), Instant::now());
         let read = sleep(Duration::from_millis(ms)).map(Ok::<(), Error>).boxed();
         let result = with_rule(Some(Arc::clone(&rule)), probe.guard(bucket, kind, read)).await;
-        assert_eq!(rule.take_bucket_failure(), result.is_err());
+        assert_eq!(rule.take_outside_failure(), result.is_err());
         (result.is_ok(), started.elapsed().as_secs())
     }
 

@@ -53,6 +53,7 @@ impl Querier {
             selections: None,
             label_cache: None,
             mode: ReadMode::Raw,
+            allows_estimates: false,
         }
     }
 }
@@ -77,6 +78,8 @@ pub struct TenantSource {
     label_cache: Option<Arc<LabelCache>>,
     /// The read mode of selectors that do not ask for hourly summaries.
     mode: ReadMode,
+    /// Whether another Metrolith may answer with hourly resolution.
+    allows_estimates: bool,
 }
 
 impl TenantSource {
@@ -104,6 +107,14 @@ impl TenantSource {
     /// samples that have expired and whose rollups remain.
     pub(in crate::query) fn with_rollups(self, allowed: bool) -> Self {
         Self { mode: if allowed { ReadMode::Samples } else { ReadMode::Raw }, ..self }
+    }
+
+    pub(in crate::query) fn with_estimates(self, allows_estimates: bool) -> Self {
+        Self { allows_estimates, ..self }
+    }
+
+    pub(in crate::query) fn allows_estimates(&self) -> bool {
+        self.allows_estimates
     }
 
     /// The read mode of a selector in a tenant that has rollups.
@@ -180,10 +191,27 @@ impl TenantSource {
             Some(Some(subset)) => subset,
             Some(None) => return Ok(Selected::default()),
         };
-        let lacks_hours = matches!(kind, SelectKind::Hours(_)) && !self.querier.config.limits_of(tenant).rollups;
+        let (querier, selector) = (&self.querier, (&request.matchers[..], request.sight.range));
+        // Other servers have no shards, so only a read of the whole tenant asks them.
+        let is_whole = local.subset.is_none();
+        if is_whole && querier.config.is_remote(tenant) {
+            return Ok(querier.select_remote(local, tenant, selector, &self.budget).await?.into());
+        }
+        let mut warnings = Vec::new();
+        if is_whole && querier.config.has_secondaries(tenant) {
+            let secondary = querier.select_secondaries(tenant, selector, &self.budget).await?;
+            if !secondary.is_empty() {
+                let own = querier.select(local, tenant, (request, self.mode), SeriesOrder::Any, &self.budget);
+                return Ok(secondary.with_local(Box::pin(own).await?, request.sight.range).into());
+            }
+            warnings = secondary.warnings;
+        }
+        let lacks_hours = matches!(kind, SelectKind::Hours(_)) && !querier.config.limits_of(tenant).rollups;
         let request = (request, if lacks_hours { self.mode } else { self.mode_of(kind) });
-        let found = self.querier.select_as(local, tenant, request, options, &self.budget).await?;
-        Ok(found.into_selected(&self.stats, &self.stop))
+        let found = querier.select_as(local, tenant, request, options, &self.budget).await?;
+        let mut selected = found.into_selected(&self.stats, &self.stop);
+        selected.set.warnings.append(&mut warnings);
+        Ok(selected)
     }
 
     /// Estimates the series of a request in all heads. They are spread by their hash, so one local head stands for all.

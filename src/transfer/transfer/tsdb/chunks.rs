@@ -75,7 +75,7 @@ fn file_name(number: u32) -> String {
 }
 
 /// Replaces `out` with the samples in the data of a chunk. Their timestamps never descend, but may repeat.
-pub(super) fn decode(encoding: u8, data: &[u8], out: &mut Columns) -> Decoded<()> {
+pub fn decode(encoding: u8, data: &[u8], out: &mut Columns) -> Decoded<()> {
     out.clear();
     match encoding {
         1 => floats::decode_xor(data, out),

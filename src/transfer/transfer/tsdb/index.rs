@@ -82,7 +82,9 @@ impl Index {
             })?;
             let labels = build_labels(pairs, extra, defaults).ok_or_else(|| self.bad_entry(reference))?;
             let span = |a: TimeRange, b: TimeRange| TimeRange::new(a.start.min(b.start), a.end.max(b.end));
-            if let Some(range) = chunks.iter().map(|chunk| chunk.range).reduce(span).filter(|_| subset.has(&labels)) {
+            if let Some(range) = chunks.iter().map(|chunk| chunk.range).reduce(span)
+                && let Some(labels) = subset.admit(labels)
+            {
                 allowance.add(2 * size_of::<Entry>() + labels.heap_bytes());
                 allowance.check()?;
                 entries.push(Entry { labels, reference, range });

@@ -37,6 +37,8 @@ mod tombstones;
 
 pub use block::{Damage, TsdbBlock};
 #[doc(hidden)]
+pub use chunks::decode as decode_chunk;
+#[doc(hidden)]
 pub use downsampled::{DownsampledBlock, read_rollups};
 #[cfg(any(test, feature = "testkit"))]
 pub use fuzz::decode_arbitrary;

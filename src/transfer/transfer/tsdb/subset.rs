@@ -16,6 +16,8 @@ const STEP_BYTES: usize = 1 << 20;
 /// The default is all series, without a limit.
 #[derive(Default)]
 pub struct Subset<'a> {
+    /// Changes the labels of a series, or leaves it out. `takes` sees the result.
+    pub relabel: Option<&'a dyn Fn(Labels) -> Option<Labels>>,
     /// `None` takes all series.
     pub takes: Option<&'a dyn Fn(&Labels) -> bool>,
     pub memory: Memory,
@@ -24,8 +26,16 @@ pub struct Subset<'a> {
 }
 
 impl Subset<'_> {
-    pub(super) fn has(&self, labels: &Labels) -> bool {
-        self.takes.is_none_or(|takes| takes(labels))
+    /// The labels under which a series is read; `None` if it is not.
+    pub(super) fn admit(&self, labels: Labels) -> Option<Labels> {
+        self.relabelled(labels).filter(|labels| self.takes.is_none_or(|takes| takes(labels)))
+    }
+
+    pub(super) fn relabelled(&self, labels: Labels) -> Option<Labels> {
+        match self.relabel {
+            Some(relabel) => relabel(labels),
+            None => Some(labels),
+        }
     }
 
     pub(super) fn allowance(&self) -> Allowance {

@@ -19,9 +19,11 @@ use super::rates::BYTES_PER_ALERT;
 use crate::alerting::alertmanager::messages::{SetConfig, SetFile};
 use crate::alerting::alertmanager::state::{Changes, StoredConfig};
 use crate::alertmanager::config::{Config, Source};
+use crate::alertmanager::receivers;
 use crate::alertmanager::section::Trust;
 use crate::config::Role;
 use crate::error::{Error, Kind};
+use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 
 /// How often the file is read. Kubernetes replaces a mounted Secret without a signal.
@@ -58,15 +60,22 @@ impl Service {
     ) -> Result<(), Error> {
         let bytes = text.len() + templates.iter().map(|(_, text)| text.len()).sum::<usize>();
         self.admit(tenant, bytes.div_ceil(BYTES_PER_ALERT))?;
-        let invalid = |reason| Error::new(Kind::Invalid, format!("error validating Alertmanager config: {reason}"));
+        let invalid =
+            |reason: String| Error::new(Kind::Invalid, format!("error validating Alertmanager config: {reason}"));
         let trust = Trust::tenant(tenant, &self.settings.limits_of(tenant));
         let permit = Arc::clone(&self.uploads).acquire_owned().await;
         let validate = move || {
             // The work goes on if the client hangs up.
             let (_permit, source) = (permit, Source { text, templates });
-            Config::compile(&source, &trust).map(|_| StoredConfig::new(source.text, source.templates))
+            let integrations = Config::compile(&source, &trust)?.receivers.into_iter().flat_map(|r| r.integrations);
+            let newest_kind = integrations.map(|integration| integration.kind).max();
+            Ok((StoredConfig::new(source.text, source.templates), newest_kind))
         };
-        let config = compute("validating a configuration", validate).await?.map_err(invalid)?;
+        let (config, newest_kind) = compute("validating a configuration", validate).await?.map_err(invalid)?;
+        // An earlier release could not compile it, and would send none of the tenant's notifications.
+        if newest_kind > Some(receivers::Kind::WeChat) {
+            self.client().meta.views.current().require_level(protocol::MORE_RECEIVERS)?;
+        }
         self.propose_config(tenant, Some(&config), false).await
     }
 

@@ -198,6 +198,22 @@ impl Caller {
         !self.policy.require_mirror_role || Role::Mirror.is_covered_by(&self.roles_in(Some(tenant)))
     }
 
+    /// Authorises series that relabelling moves to `tenant`. Returns the selectors that confine them there.
+    pub(in crate::api::http) fn may_push_to(
+        self: &Arc<Self>,
+        tenant: &TenantId,
+    ) -> Result<Option<Arc<Selectors>>, ApiError> {
+        let acting = self.acting_as(Role::Push, Some(tenant.clone()))?;
+        if !acting.has_tenant(tenant) {
+            return Err(self.forbidden(&format!("may not write to tenant {tenant}"), ""));
+        }
+        Ok(acting.selectors.clone().filter(|_| self.policy.team_access))
+    }
+
+    pub(in crate::api::http) fn may_read(&self, tenant: &TenantId) -> bool {
+        self.roles_in(Some(tenant)).contains(&Role::Read)
+    }
+
     /// Whether the login names the author of a silence, whatever the request says.
     pub(in crate::api::http) fn is_author(&self) -> bool {
         self.is_person || self.policy.team_access
@@ -288,6 +304,23 @@ mod tests {
             for (role, tenant) in Role::ALL.into_iter().flat_map(|role| NAMES.map(|tenant| (role, tenant))) {
                 let expected = [0, 1, 2].map(|at| entries.iter().any(|entry| reach(entry, role, tenant)[at]));
                 prop_assert_eq!(reach(&person, role, tenant), expected);
+            }
+        }
+
+        #[test]
+        fn patterns_and_moved_series_reach_what_a_header_would(entries in vec(entry(), 0..5)) {
+            let policy = Policy { team_access: true, ..Policy::default() };
+            let person = Arc::new(Caller { policy, ..Caller::person("ada".into(), entries) });
+            for name in NAMES {
+                let (tenant, named) = (TenantId::new(name).unwrap(), || TenantId::new(name).ok());
+                let by_header = |role| person.acting_as(role, named()).ok().filter(|acting| acting.tenant(named()).is_ok());
+                prop_assert_eq!(person.may_read(&tenant), by_header(Role::Read).is_some());
+                let texts = |selectors: Option<Arc<Selectors>>| selectors.map(|selectors| selectors.texts());
+                let expected = by_header(Role::Push).map(|acting| texts(acting.selectors.clone()));
+                // The sender has been authorised for the tenant of its header before.
+                for sender in NAMES.iter().filter_map(|own| person.acting_as(Role::Push, TenantId::new(own).ok()).ok()) {
+                    prop_assert_eq!(&sender.may_push_to(&tenant).ok().map(texts), &expected);
+                }
             }
         }
     }

@@ -248,10 +248,11 @@ pub(super) struct IfRestricted(pub ApiError);
 async fn require(role: Role, mut request: Request, next: Next) -> Response {
     if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
         // The routes that need a tenant refuse an invalid header.
-        let caller = match caller.acting_as(role, named_tenant(request.headers()).unwrap_or_default()) {
-            Ok(caller) => caller,
-            Err(refusal) => return refusal.into_response(),
-        };
+        let caller =
+            match caller.acting_as(role, named_tenant(request.headers(), request.extensions()).unwrap_or_default()) {
+                Ok(caller) => caller,
+                Err(refusal) => return refusal.into_response(),
+            };
         if let Some(IfRestricted(refusal)) =
             request.extensions().get::<IfRestricted>().filter(|_| caller.selectors.is_some())
         {

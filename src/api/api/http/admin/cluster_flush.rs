@@ -72,7 +72,7 @@ async fn flush_shards(app: &App) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorType::Unavailable, last_error))
 }
 
-/// Flushes the history that waits in the heads of the reachable nodes. What fails is flushed later, so it is only logged.
+/// Flushes the history that waits in the heads of the reachable nodes. A failure is only logged: the nodes flush it later.
 pub(super) async fn flush_history(app: &App) {
     let (state, peers) = (app.cluster.views.current(), &app.cluster.peers);
     if state.protocol_level() < protocol::LOGGED_HISTORY {

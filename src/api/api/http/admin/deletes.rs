@@ -49,6 +49,7 @@ pub(super) async fn delete_series(
 ) -> Result<Response, ApiError> {
     params.check_well_formed()?;
     params.check_known(&PARAMETERS)?;
+    app.ingest.check_local(&tenant).map_err(|e| ApiError::of(&e))?;
     let matchers = params.selectors().map_err(|e| ApiError::parameter("match[]", e))?;
     if matchers.is_empty() {
         return Err(ApiError::new(ErrorType::BadData, "no match[] parameter provided"));

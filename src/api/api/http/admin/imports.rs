@@ -46,6 +46,7 @@ pub(super) async fn register(
     Path(id): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
+    app.ingest.check_local(&tenant).map_err(|e| ApiError::of(&e))?;
     let registration = importer(&app, &tenant, &id).register(params.get("again") == Some("true")).await;
     let (limits, now) = (app.ingest.config.limits_of(&tenant), app.ingest.clock.now_ms());
     let oldest =

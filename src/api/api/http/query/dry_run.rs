@@ -109,7 +109,7 @@ fn rules_of(params: &Params, tenant: &TenantId) -> Result<Relabeller, ApiError> 
     let mut limits = Limits::default();
     set(RULES, &mut limits.metric_relabel_configs)?;
     set("drop_labels", &mut limits.drop_labels)?;
-    let rules = limits.shaping_rules(tenant);
+    let rules = limits.moving_rules(tenant);
     for rule in &rules {
         if rule.source_labels.len() + rule.replacement.matches('$').count() + rule.target_label.matches('$').count()
             > MAX_REFERENCES

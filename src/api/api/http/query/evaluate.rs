@@ -251,6 +251,7 @@ pub(in crate::api::http) fn query_error(error: &QueryError) -> ApiError {
             EvalError::Storage(e) => match e.kind() {
                 Kind::Unavailable => ErrorType::Unavailable,
                 Kind::Limited => ErrorType::Execution,
+                Kind::Invalid => ErrorType::BadData,
                 Kind::Expired => return ApiError::of(error),
                 _ => ErrorType::Internal,
             },

@@ -16,17 +16,18 @@ use super::{blocked, external_labels};
 use crate::api::http::app::App;
 use crate::api::http::body::{body_of, streamed};
 use crate::api::http::params::Params;
-use crate::api::http::reply::read_error;
+use crate::api::http::reply::{ApiError, read_error};
 use crate::api::http::restriction::AsReader;
 use crate::api::http::tenant::Tenants;
 use crate::error::{Error, Kind};
-use crate::model::{Labels, MatchOp, Matcher, TimeRange};
+use crate::model::{MatchOp, Matcher, TimeRange};
 use crate::promql::parser::PATTERN_BYTES;
 use crate::proto::prometheus::label_matcher::Type;
 use crate::proto::prometheus::read_request::ResponseType;
 use crate::proto::prometheus::{LabelMatcher, ReadRequest};
+use crate::query::read::ReadOptions;
 use crate::query::reader::Reader;
-use crate::query::{JobOutput, QueryJob, QueryKind, ReadQuery};
+use crate::query::{JobOutput, QueryJob, QueryKind, ReadQuery, Resolution};
 
 /// Largest request after decompression.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
@@ -46,8 +47,8 @@ pub(super) async fn read(
     uri: Uri,
     body: Bytes,
 ) -> Response {
-    let external = match external_labels::of_request(&app, &Params::of_url(&uri)) {
-        Ok(labels) => labels,
+    let options = match options(&app, &Params::of_url(&uri)) {
+        Ok(options) => options,
         Err(e) => return (StatusCode::BAD_REQUEST, e.message).into_response(),
     };
     let (queries, response_type) = match decode(&body) {
@@ -69,10 +70,18 @@ pub(super) async fn read(
     let text = queries.iter().map(selector).collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Read, text, times: None };
     let result = match response_type {
-        ResponseType::Samples => samples(&app, &reader, job, queries, external).await,
-        ResponseType::StreamedXorChunks => chunks(&app, &reader, job, queries, external).await,
+        ResponseType::Samples => samples(&app, &reader, job, queries, options).await,
+        ResponseType::StreamedXorChunks => chunks(&app, &reader, job, queries, options).await,
     };
     result.unwrap_or_else(|e| read_error(&e))
+}
+
+fn options(app: &App, params: &Params) -> Result<ReadOptions, ApiError> {
+    let resolutions = [("auto", Resolution::Auto), ("exact", Resolution::Auto), ("raw", Resolution::Raw)];
+    // The export of earlier releases sends only this parameter, and fetches the rollups itself.
+    let default = if params.get("external_labels") == Some("false") { Resolution::Raw } else { Resolution::Auto };
+    let resolution = params.choices("resolution", &resolutions)?.first().copied().unwrap_or(default);
+    Ok(ReadOptions { external: external_labels::of_request(app, params)?, resolution })
 }
 
 async fn samples(
@@ -80,9 +89,9 @@ async fn samples(
     reader: &Reader,
     job: QueryJob,
     queries: Vec<ReadQuery>,
-    external: Labels,
+    options: ReadOptions,
 ) -> Result<Response, Error> {
-    let JobOutput { value: encoded, active } = app.queries.read_samples_as(reader, job, queries, external).await?;
+    let JobOutput { value: encoded, active } = app.queries.read_samples_as(reader, job, queries, options).await?;
     active.budget.charge(snap::raw::max_compress_len(encoded.len()) as u64)?;
     let compressed = snap::raw::Encoder::new().compress_vec(&encoded);
     let compressed = compressed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
@@ -100,9 +109,9 @@ async fn chunks(
     reader: &Reader,
     job: QueryJob,
     queries: Vec<ReadQuery>,
-    external: Labels,
+    options: ReadOptions,
 ) -> Result<Response, Error> {
-    let mut frames = app.queries.read_chunks_as(reader, job, queries, external);
+    let mut frames = app.queries.read_chunks_as(reader, job, queries, options);
     // An error before the first frame sets the status code; a later one aborts the connection.
     let first = frames.recv().await.transpose()?;
     let rest = stream::unfold((first.map(Ok), frames), |(pending, mut frames)| async move {

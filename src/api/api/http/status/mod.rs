@@ -18,7 +18,7 @@ pub(super) mod session;
 mod setting_differences;
 mod target_list;
 mod targets;
-mod tenant_survey;
+pub(super) mod tenant_survey;
 pub(super) mod tenants;
 pub(super) mod top_queries;
 pub(super) mod usage;

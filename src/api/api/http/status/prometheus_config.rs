@@ -122,6 +122,8 @@ fn describe_job(job: &ScrapeConfig) -> Value {
         "kubernetes_sd_configs": kubernetes.collect::<Value>(),
         "consul_sd_configs": consul.collect::<Value>(),
         "docker_sd_configs": vec![json!({"host": SECRET}); job.docker_sd_configs.len()],
+        "dockerswarm_sd_configs": vec![json!({"host": SECRET}); job.dockerswarm_sd_configs.len()],
+        "prometheus_sd_configs": vec![json!({"url": SECRET}); job.prometheus_sd_configs.len()],
         "ec2_sd_configs": job.ec2_sd_configs.iter().map(|source| json!({"region": source.region})).collect::<Value>(),
         "relabel_configs": rules(&job.relabel_configs),
         "metric_relabel_configs": rules(&job.metric_relabel_configs),

@@ -21,7 +21,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(3);
 
 /// The use of one tenant across the cluster.
 #[derive(Debug, Default)]
-pub(super) struct TenantUse {
+pub(in crate::api::http) struct TenantUse {
     pub active_series: u64,
     pub samples_per_second: f64,
     pub requests_per_second: f64,
@@ -30,16 +30,18 @@ pub(super) struct TenantUse {
     pub rules_in_largest_group: u64,
 }
 
-pub(super) struct TenantSurvey {
-    /// Every tenant with samples, rules or overrides.
+pub(in crate::api::http) struct TenantSurvey {
+    /// Every tenant with samples, rules, overrides or servers.
     pub tenants: BTreeMap<TenantId, TenantUse>,
     /// Whether all nodes replied, and they led as many shards as there are.
     pub is_complete: bool,
+    /// Whether the nodes that replied led all shards, so that no tenant is missing.
+    pub has_all_shards: bool,
 }
 
 impl TenantSurvey {
     /// Surveys all tenants, or `only` one.
-    pub(super) async fn take(app: &App, only: Option<&TenantId>) -> Self {
+    pub(in crate::api::http) async fn take(app: &App, only: Option<&TenantId>) -> Self {
         let state = app.cluster.views.current();
         let request = TenantLoadRequest { tenant: only.map_or("", TenantId::as_str).to_owned() };
         let nodes = state.nodes.values().filter(|node| !node.is_lost());
@@ -48,10 +50,14 @@ impl TenantSurvey {
         let is_complete = replies.iter().all(Option::is_some) && led_shards == state.shard_map.shards;
         let known: Vec<TenantId> = match only {
             Some(tenant) => vec![tenant.clone()],
-            None => state.tables.keys().cloned().chain(app.ingest.config.overridden_tenants()).collect(),
+            None => {
+                let configured =
+                    app.ingest.config.overridden_tenants().into_iter().chain(app.ingest.config.remote_tenants());
+                state.tables.keys().cloned().chain(configured).collect()
+            }
         };
         let tenants = known.into_iter().map(|tenant| (tenant, TenantUse::default())).collect_tree();
-        let mut survey = Self { tenants, is_complete };
+        let mut survey = Self { tenants, is_complete, has_all_shards: led_shards >= state.shard_map.shards };
         survey.add_rules(app, only);
         survey.add_loads(&replies.into_iter().flatten().collect::<Vec<_>>());
         survey

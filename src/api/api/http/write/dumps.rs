@@ -132,7 +132,7 @@ fn store(
     let (mut builder, mut outcome, mut reserved) = (BatchBuilder::new(tenant), WriteOutcome::default(), 0);
     let mut uncounted = Uncounted { app, tenant, batches: Vec::new() };
     let mut flush = |builder: &mut BatchBuilder| {
-        outcome.rejected.merge(&app.ingest.shape(tenant, &mut builder.batch, &mut builder.bounds).rejected);
+        outcome.rejected.merge(&app.ingest.shape_imported(tenant, &mut builder.batch, &mut builder.bounds));
         write.permit.grow(builder.batch.bytes().saturating_sub(reserved)).map_err(to_error)?;
         reserved = reserved.max(builder.batch.bytes());
         outcome.merge(&runtime.wait_for(store_batch(&write, builder, outcome.samples > 0)).map_err(to_error)?);

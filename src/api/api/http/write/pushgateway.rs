@@ -73,6 +73,7 @@ struct Change {
 impl Change {
     async fn push(&self, request: Request) -> Result<(), WriteFailure> {
         let (request, body) = request.into_parts();
+        self.app.ingest.check_local(&self.tenant).map_err(|e| invalid(e.message))?;
         let mut permit = self.app.ingest.gate.enter(0)?;
         self.app.ingest.rates.admit_request(&self.tenant, &self.limits)?;
         let body = read_decompressed(&request.headers, body, body_limit(&self.app), &mut permit).await?;
@@ -84,10 +85,14 @@ impl Change {
         let (groups, key, limits) = (self.current_groups().await?, self.key.clone(), Arc::clone(&self.limits));
         self.check_rates(&groups)?;
         let exists = self.has_own_group(&groups).await?;
-        let owner = self.owner()?;
+        let (owner, ingest, tenant) = (self.owner()?, Arc::clone(&self.app.ingest), self.tenant.clone());
         let read = async move {
             let is_foreign = |families: &Families| owner.as_ref().is_some_and(|owner| !owner.owns(&key, families));
-            contents::read(format, &body, (&key, action), &groups, &limits, is_foreign)
+            let families = contents::read(format, &body, (&key, action), &groups, &limits, is_foreign)?;
+            if let Some(families) = families.as_ref().filter(|_| !limits.metric_relabel_configs.is_empty()) {
+                contents::refuse_moves(families, |series| ingest.destination(&tenant, series))?;
+            }
+            Ok::<_, String>(families)
         };
         match offload(read).await.map_err(task_failure)? {
             Ok(None) => Err(self.refusal()),

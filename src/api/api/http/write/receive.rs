@@ -20,6 +20,7 @@ use super::dumps::extra_labels;
 use super::failure::WriteFailure;
 use super::losses;
 use crate::alerting::ruler::senders::Peer;
+use crate::api::http::access::Caller;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::request::ClientAddress;
@@ -30,7 +31,7 @@ use crate::error::{HasKind, Kind};
 use crate::ingest::decode::Decoder;
 use crate::ingest::limits::ha::HaRole;
 use crate::ingest::outcome::{Rejections, WriteOutcome};
-use crate::ingest::shaping::set_labels;
+use crate::ingest::shaping::{Rights, set_labels};
 use crate::ingest::write::Write;
 use crate::ingest::{IngestError, Origin};
 use crate::model::{BatchBuilder, Labels, TenantId};
@@ -59,9 +60,15 @@ impl<'a> Push<'a> {
         tenant: &'a TenantId,
         request: &Parts,
     ) -> Result<Self, WriteFailure> {
+        app.ingest.check_local(tenant).map_err(|e| WriteFailure::new(e.kind, e.message))?;
         let mut write = app.ingest.begin(origin, tenant, 0)?;
         write.sender = request.extensions.get::<ClientAddress>().map(|client| client.0);
         write.selectors = Team::of(&request.extensions).0;
+        write.rights = request
+            .extensions
+            .get::<Arc<Caller>>()
+            .cloned()
+            .map(|caller| -> Rights { Box::new(move |tenant| caller.may_push_to(tenant).map_err(|e| e.message)) });
         // The decoder of Influx lines sets them itself.
         let extra_labels = request
             .uri
@@ -103,9 +110,13 @@ impl<'a> Push<'a> {
             }
             result => result?,
         }
-        if self.app.queries.may_be_uncounted(self.tenant, batch) {
+        let moved = std::mem::take(self.write.moved.get_mut());
+        let parts = || moved.iter().map(|part| (&part.tenant, &part.batch)).chain([(self.tenant, &*batch)]);
+        for (tenant, batch) in
+            Vec::from_iter(parts().filter(|(id, batch)| self.app.queries.may_be_uncounted(id, batch)))
+        {
             // Boxed to keep the future of every write small.
-            let check = Box::pin(self.app.queries.reject_uncounted(self.tenant, batch, outcome));
+            let check = Box::pin(self.app.queries.reject_uncounted(tenant, batch, outcome));
             check.await.map_err(IngestError::ReadStored)?;
         }
         ingest.metrics.write_seconds.observe(ingest.clock.monotonic().saturating_sub(started_at).as_secs_f64());
@@ -114,11 +125,14 @@ impl<'a> Push<'a> {
             return Err(WriteFailure::new(kind, outcome.rejected.to_string()));
         }
         losses::record(&ingest.flusher.bucket.problems, self.tenant, outcome);
-        let senders = &self.app.rules.context.senders;
-        match self.write.ha_role.take() {
-            None => senders.record(self.tenant, &self.client, batch),
-            Some(HaRole::Elected(replica)) => senders.record(self.tenant, &self.client.as_replica(&replica), batch),
-            Some(HaRole::Predecessor) => senders.record_fill(self.tenant, &self.client, batch),
+        moved.iter().for_each(|part| losses::record(&ingest.flusher.bucket.problems, &part.tenant, &part.outcome));
+        let (senders, role) = (&self.app.rules.context.senders, self.write.ha_role.take());
+        for (tenant, batch) in parts() {
+            match &role {
+                None => senders.record(tenant, &self.client, batch),
+                Some(HaRole::Elected(replica)) => senders.record(tenant, &self.client.as_replica(replica), batch),
+                Some(HaRole::Predecessor) => senders.record_fill(tenant, &self.client, batch),
+            }
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::alertmanager::receivers::call::{Call, Place, Service};
 use crate::alertmanager::receivers::cut::{cut, size};
 use crate::alertmanager::receivers::globals::Globals;
-use crate::alertmanager::receivers::render::{Field, Fields, MAX_ITEMS, Object, Rendering, field, read_list};
+use crate::alertmanager::receivers::render::{Field, Fields, Object, Rendering, field, read_list, read_map};
 use crate::alertmanager::receivers::secret::Secret;
 use crate::alertmanager::receivers::settings::{require, secret, url};
 use crate::alertmanager::section::Section;
@@ -48,10 +48,7 @@ pub(crate) struct Opsgenie {
 impl Opsgenie {
     pub(crate) fn read(section: &Section, globals: &Globals) -> Self {
         let api_key = secret(section, "api_key").or_else(|| globals.opsgenie_api_key.clone());
-        let details = section.map("details", |details, key| details.template(key, ""));
-        if details.len() > MAX_ITEMS {
-            section.fail("details", format!("at most {MAX_ITEMS} details are allowed"));
-        }
+        let details = read_map(section, "details");
         Self {
             api_url: url(section, "api_url", &globals.opsgenie_api_url),
             api_key: require(section, api_key, "no global OpsGenie API Key set either inline or in a file"),

@@ -127,11 +127,11 @@ impl Service for Slack {
 
     /// Slack reports most errors with status 200.
     fn review(&self, attempt: &mut Attempt, body: &[u8]) {
-        if attempt.verdict != Verdict::Delivered || body.trim_ascii() == b"ok" {
+        if attempt.verdict != Verdict::Delivered {
             return;
         }
         let answer: Value = serde_json::from_slice(body).unwrap_or_default();
-        if answer["ok"] != true {
+        if reports_failure(&answer, body.trim_ascii()) {
             let is_transient = TRANSIENT_ERRORS.iter().any(|error| answer["error"] == *error);
             attempt.verdict = if is_transient { Verdict::Retry } else { Verdict::Rejected };
         } else if self.updates_message
@@ -141,6 +141,19 @@ impl Service for Slack {
             attempt.memo = format!("{channel} {timestamp}");
         }
     }
+}
+
+/// Servers that imitate Slack confirm in their own words, or in none. So a 2xx holds unless its body contradicts it.
+fn reports_failure(answer: &Value, body: &[u8]) -> bool {
+    if answer.is_object() {
+        let is_confirmed = ["ok", "success"].iter().find_map(|key| answer[key].as_bool());
+        let has_error = answer["error"].is_object() || answer["error"].as_str().is_some_and(|text| !text.is_empty());
+        return is_confirmed.map_or(has_error || answer["result"] == "error", |is_confirmed| !is_confirmed);
+    }
+    // As `channel_not_found`.
+    let is_error_code = body.contains(&b'_') && body.iter().all(|b| b.is_ascii_lowercase() || *b == b'_');
+    // A page comes from a gateway that wants a login.
+    is_error_code || body.starts_with(b"<")
 }
 
 /// Returns the URL and the app's token.

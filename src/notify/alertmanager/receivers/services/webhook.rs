@@ -6,7 +6,7 @@ use crate::alertmanager::receivers::attempt::{Attempt, Verdict};
 use crate::alertmanager::receivers::call::{Call, Service};
 use crate::alertmanager::receivers::render::{Notification, Rendering};
 use crate::alertmanager::receivers::secret::Secret;
-use crate::alertmanager::receivers::settings::{check_url, require, secret};
+use crate::alertmanager::receivers::settings::{check_url, max_alerts, require, secret};
 use crate::alertmanager::receivers::structured::{TreeError, read_tree, render_tree, render_url};
 use crate::alertmanager::section::Section;
 
@@ -26,10 +26,7 @@ impl Webhook {
         if let Some(url) = url.as_ref().and_then(Secret::inline).filter(|url| !url.contains("{{")) {
             check_url(section, "url", url);
         }
-        let max_alerts = usize::try_from(section.int("max_alerts").unwrap_or(0)).unwrap_or_else(|_| {
-            section.fail("max_alerts", "max_alerts must not be negative");
-            0
-        });
+        let max_alerts = max_alerts(section);
         let url = require(section, url, "one of url or url_file must be configured");
         Self { url, max_alerts, payload: read_tree(section, "payload") }
     }

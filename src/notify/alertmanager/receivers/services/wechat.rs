@@ -13,7 +13,7 @@ use crate::alertmanager::receivers::cut::cut_by;
 use crate::alertmanager::receivers::globals::Globals;
 use crate::alertmanager::receivers::render::{Field, Fields, Rendering, field};
 use crate::alertmanager::receivers::secret::Secret;
-use crate::alertmanager::receivers::settings::{require, secret, url};
+use crate::alertmanager::receivers::settings::{endpoint, require, secret, url};
 use crate::alertmanager::section::Section;
 
 const MAX_MESSAGE_BYTES: usize = 2048;
@@ -64,10 +64,6 @@ impl WeChat {
             message_type,
         }
     }
-}
-
-fn endpoint(api_url: &str, path: &str) -> String {
-    format!("{}/{path}", api_url.trim_end_matches('/'))
 }
 
 impl Service for WeChat {

@@ -15,7 +15,7 @@ fn requests(kind: &str, settings: &str, data: &Data) -> Vec<Request> {
 
 fn body(kind: &str, settings: &str, data: &Data) -> Value {
     let body = requests(kind, settings, data).remove(0).body;
-    if kind == "pushover" {
+    if ["pushover", "sns"].contains(&kind) {
         url::form_urlencoded::parse(&body).collect()
     } else {
         serde_json::from_slice(&body).unwrap()
@@ -52,6 +52,13 @@ fn invalid_settings_are_named_without_their_secrets() {
         ("wechat", "api_secret: hunter2", "set corp_id"),
         ("wechat", "api_secret: s, corp_id: c, message_type: card", "text or markdown"),
         ("msteamsv2", "title: t", "no msteamsv2 webhook URL"),
+        ("webex", "room_id: r", "missing webex_configs.http_config.authorization"),
+        ("incidentio", "url_file: f, alert_source_token: hunter2, http_config: {bearer_token: t}", "not both"),
+        ("victorops", "api_key: hunter2, routing_key: r, custom_fields: {entity_id: a}", "entity_id conflicts"),
+        ("jira", "project: P, issue_type: Bug", "set api_url or jira_api_url"),
+        ("jira", "api_url: 'http://a', project: P, issue_type: Bug, api_type: server", "unknown api_type"),
+        ("sns", "topic_arn: a, sigv4: {secret_key: hunter2}", "must be set together"),
+        ("mattermost", "webhook_url_file: f, fields: [{title: a}]", "missing value in Mattermost field"),
     ] {
         let error = read(kind, settings).unwrap_err();
         assert!(error.contains(expected) && !error.contains("hunter2"), "{settings}: {error}");
@@ -68,6 +75,10 @@ fn a_large_group_fits_every_service() {
         ("discord", "webhook_url: 'http://a'", &[("/embeds/0/title", 256), ("/embeds/0/description", 4096)]),
         ("telegram", "bot_token: t, chat_id: 1, parse_mode: ''", &[("/text", 4096)]),
         ("pushover", "token: t, user_key: u, html: true", &[("/title", 250), ("/message", 1024)]),
+        ("sns", "phone_number: '+1'", &[("/Subject", 99), ("/Message", 1600)]),
+        ("victorops", "api_key: k, routing_key: r", &[("/state_message", 20_480)]),
+        ("mattermost", "webhook_url: 'http://a'", &[("/attachments/0/text", 16_383)]),
+        ("rocketchat", "token: t, token_id: i", &[("/attachments/0/title", 1024)]),
     ] {
         let body = body(kind, settings, &data);
         for (path, limit) in limits {
@@ -84,6 +95,13 @@ fn a_large_group_fits_every_service() {
     let wechat = body("wechat", "api_secret: s, corp_id: c, message_type: markdown", &data);
     assert!((2040..=2048).contains(&wechat["markdown"]["content"].as_str().unwrap().len()));
     assert_eq!(body("webhook", "url: 'http://a', max_alerts: 1", &data)["truncatedAlerts"], 39);
+    let webex = body("webex", "room_id: r, http_config: {bearer_token: t}", &data);
+    assert!((7430..=7439).contains(&webex["markdown"].as_str().unwrap().len()));
+    let larger = firing(400, &"ä".repeat(1000));
+    assert_eq!(body("incidentio", "url: 'http://a'", &larger)["truncatedAlerts"], 399);
+    let sns = body("sns", "topic_arn: a", &larger);
+    assert!((250_000..256 << 10).contains(&sns["Message"].as_str().unwrap().len()));
+    assert_eq!(sns["MessageAttributes.entry.1.Name"], "truncated");
 }
 
 #[test]
@@ -172,4 +190,38 @@ fn a_failing_template_gives_the_default_and_is_named() {
         assert_eq!(failing.body(), sound.body(), "{kind}");
         assert!(sound.template_error.is_none() && failing.template_error.unwrap().starts_with(key), "{kind}");
     }
+}
+
+#[test]
+fn a_fifo_topic_drops_a_retry_but_no_change_of_the_group() {
+    let ids = |data: &Data| {
+        let form = body("sns", "topic_arn: a.fifo", data);
+        (form["MessageGroupId"].clone(), form["MessageDeduplicationId"].clone())
+    };
+    let first = firing(1, "v");
+    let resolved = AlertData { resolved_at_ms: Some(1), ..first.alerts()[0].clone() };
+    let resolved = Data::new(GroupData::default(), vec![resolved]);
+    assert_eq!(ids(&first), ids(&firing(1, "v")));
+    assert!(ids(&first).0 == ids(&resolved).0 && ids(&first).1 != ids(&resolved).1);
+}
+
+#[test]
+fn a_tenant_cannot_sign_with_the_credentials_of_the_node() {
+    let trust = Trust::Tenant { secrets_directory: None, networks: Vec::new(), allows_proxies: false };
+    let read = |sigv4: &str| {
+        section::read(&format!("sns_configs: [{{topic_arn: a, sigv4: {{{sigv4}}}}}]"), &trust, |receiver| {
+            read_integrations(receiver, &Globals::read(&receiver.section_or_empty("global"))).len()
+        })
+    };
+    let keys = "access_key: a, secret_key: b";
+    for sigv4 in ["", "region: r", "region: r, role_arn: x", keys, &format!("{keys}, region: r, profile: p")] {
+        assert!(read(sigv4).unwrap_err().contains("the node's AWS settings are not allowed"), "{sigv4}");
+    }
+    assert_eq!(read(&format!("{keys}, region: r, role_arn: x")), Ok(1));
+}
+
+#[test]
+fn a_routing_key_stays_one_segment_of_the_url() {
+    let settings = "api_url: 'http://a/b', api_key: k, routing_key: 'LABEL'";
+    assert_eq!(requests("victorops", settings, &firing(1, "../x?y"))[0].url.as_str(), "http://a/b/k/..%2Fx%3Fy");
 }

@@ -127,7 +127,7 @@ async fn requests_are_those_that_upstream_sends() {
             checked += 1;
         }
     }
-    assert_eq!(checked, 24);
+    assert_eq!(checked, 30);
     assert!(*mock.connections.lock() < checked, "connections are reused");
 }
 
@@ -136,6 +136,13 @@ async fn the_answer_decides_about_a_retry() {
     for (answer, expected) in [
         ((200, r#"{"ok":true}"#), Verdict::Delivered),
         ((200, "ok"), Verdict::Delivered),
+        ((200, r#"{"success":true}"#), Verdict::Delivered),
+        ((200, r#"{"result":"success","msg":""}"#), Verdict::Delivered),
+        ((200, "OK"), Verdict::Delivered),
+        ((204, ""), Verdict::Delivered),
+        ((200, r#"{"success":false}"#), Verdict::Rejected),
+        ((200, r#"{"error":"no such room"}"#), Verdict::Rejected),
+        ((200, "invalid_payload"), Verdict::Rejected),
         ((200, r#"{"ok":false,"error":"channel_not_found"}"#), Verdict::Rejected),
         ((200, r#"{"ok":false,"error":"ratelimited"}"#), Verdict::Retry),
         ((200, "<html>Sign in"), Verdict::Rejected),
@@ -290,4 +297,20 @@ async fn wechats_error_code_decides_about_a_retry() {
         assert!(attempt.verdict == verdict && attempt.text.contains(text), "{attempt:?}");
         assert!(!attempt.text.contains("hunter2") && !attempt.text.contains("first"), "{attempt:?}");
     }
+}
+
+#[tokio::test]
+async fn a_retry_opens_no_second_jira_issue() {
+    let found = r#"{"issues": [{"key": "P-1", "fields": {"status": {"statusCategory": {"key": "new"}}}}]}"#;
+    // The issue is created, but a gateway loses the answer. Then the gateway answers the search itself.
+    let mock = Mock::start(&[(200, r#"{"issues": []}"#), (504, ""), (200, "<html>"), (200, found), (204, "")]).await;
+    let delivery = mock.delivery("jira", "api_url: MOCK/rest/api/3, project: P, issue_type: Bug", "");
+    for expected in [Verdict::Retry, Verdict::Retry, Verdict::Delivered] {
+        assert_eq!(mock.send(&delivery).await.verdict, expected);
+    }
+    let received = mock.received.lock();
+    let line = |(head, _): &(Parts, Value)| format!("{} {}", head.method, &head.uri.path()["/rest/api/3/".len()..]);
+    let expected = ["POST search", "POST issue", "POST search", "POST search", "PUT issue/P-1"];
+    assert_eq!(Vec::from_iter(received.iter().map(line)), expected);
+    assert_eq!(received[1].1["fields"]["description"]["type"], "doc");
 }

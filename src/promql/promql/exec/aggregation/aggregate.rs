@@ -205,6 +205,14 @@ impl Aggregation {
         &mut self.groups[n]
     }
 
+    /// Adds what another server has aggregated of some series, whose common labels are `labels`.
+    pub(crate) fn add_subtotal(&mut self, labels: &Labels, is_count: bool, values: &[f64]) {
+        self.keys.write(&mut self.buf, labels, false);
+        let group = self.group(Labels::from_canonical(&self.buf).unwrap_or_default());
+        group.lower_origin(labels, 0);
+        group.floats.add_subtotal(is_count, values);
+    }
+
     /// Adds the series of an aggregation that was created with the same arguments.
     pub(crate) fn merge(&mut self, other: Self) {
         assert!(self.op == other.op && self.steps == other.steps, "BUG: different aggregations are merged");

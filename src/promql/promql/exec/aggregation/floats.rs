@@ -90,6 +90,17 @@ impl Floats {
         }
     }
 
+    /// Adds the numbers, the sums or the extremes of several series.
+    pub(crate) fn add_subtotal(&mut self, is_count: bool, values: &[f64]) {
+        match self {
+            Self::Counted { counts, .. } if is_count => {
+                fold(counts, values, |count, more| count + if is_absent(more) { 0.0 } else { more });
+            }
+            Self::Counted { sums, .. } => sums.add_all(0, values),
+            _ => self.add(values),
+        }
+    }
+
     /// Counts a sample that is not a float.
     pub(crate) fn count(&mut self, step: usize) {
         if let Self::Counted { counts, .. } = self {

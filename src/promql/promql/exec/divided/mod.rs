@@ -19,6 +19,7 @@ mod piece;
 mod probe;
 mod rounds;
 mod side;
+mod subtotals;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use crate::promql::plan::division::Division;
 pub use output::Results;
 pub use piece::Read;
 use side::{Part, SideIndex};
+pub use subtotals::{SimpleAggregation, Subtotal, SubtotalRow};
 
 pub trait Scheduler {
     /// Evaluates `work` over pieces that hold each stored series once, and merges their results. May stop once these

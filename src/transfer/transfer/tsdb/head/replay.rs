@@ -86,7 +86,8 @@ fn left_out(files: &HeadFiles, defaults: &Labels, subset: &Subset<'_>) -> Result
             }
             records::decode(record, &mut |reference, item| {
                 if let Item::Series(pairs) = item
-                    && build_labels(pairs, &Labels::empty(), defaults).is_some_and(|labels| !subset.has(&labels))
+                    && build_labels(pairs, &Labels::empty(), defaults)
+                        .is_some_and(|labels| subset.admit(labels).is_none())
                 {
                     references.push(reference);
                 }
@@ -128,7 +129,7 @@ impl<'a> TsdbHead<'a> {
                 advance(input.len());
             }
         }
-        Ok(replay.finish(files, damage))
+        Ok(replay.finish(files, subset, damage))
     }
 
     pub fn series_count(&self) -> usize {
@@ -275,7 +276,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn finish(self, files: &HeadFiles, mut damage: Vec<String>) -> TsdbHead<'_> {
+    fn finish<'f>(self, files: &'f HeadFiles, subset: &Subset<'_>, mut damage: Vec<String>) -> TsdbHead<'f> {
         let mut by_reference = Vec::from_iter(self.entries);
         by_reference.sort_unstable_by_key(|(reference, _)| *reference);
         let (mut entries, mut unknown) = (Vec::new(), 0);
@@ -285,7 +286,7 @@ impl<'a> Replay<'a> {
                 || entry.out_of_order.iter().next().is_some()
                 || entry.chunks.iter().any(|chunk| !chunk.is_out_of_order);
             match entry.labels.take() {
-                Some(labels) => entries.push((labels, entry)),
+                Some(labels) => entries.extend(subset.relabelled(labels).map(|labels| (labels, entry))),
                 None => unknown += usize::from(has_samples),
             }
         }
@@ -316,7 +317,7 @@ pub(in crate::transfer::tsdb) fn replay_arbitrary(bytes: &[u8]) {
     for kind in 1..=13 {
         let _ = records::decode(&[&[kind], bytes].concat(), &mut |_, item| replay.apply(0, item, kind < 9));
     }
-    let _ = replay.finish(&files, Vec::new()).read(TimeRange::all(), &mut |series| {
+    let _ = replay.finish(&files, &Subset::default(), Vec::new()).read(TimeRange::all(), &mut |series| {
         assert!(series.samples.timestamps.is_sorted_by(|a, b| a < b), "BUG: replayed timestamps do not ascend");
         ControlFlow::Continue(())
     });

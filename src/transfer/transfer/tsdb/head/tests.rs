@@ -103,7 +103,7 @@ fn half_of_a_head_fits_where_all_of_it_is_refused() {
     assert!(TsdbHead::replay(&files, 0, &Labels::empty(), &all, &mut |_| ()).is_err_and(|e| e.is_shortage()));
     for name in ["a", "b"] {
         let takes = |labels: &Labels| labels.metric() == name;
-        let half = Subset { takes: Some(&takes), memory: memory.clone(), spare_bytes: 0 };
+        let half = Subset { takes: Some(&takes), memory: memory.clone(), ..Subset::default() };
         let (head, mut found) =
             (TsdbHead::replay(&files, 0, &Labels::empty(), &half, &mut |_| ()).unwrap(), Vec::new());
         let mut each = |series: Series| {

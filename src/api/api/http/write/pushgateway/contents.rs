@@ -57,6 +57,19 @@ pub(super) fn read(
     Ok(Some(families))
 }
 
+/// A group is stored, listed and deleted in one tenant. `destination` gives the other tenant of a series.
+pub(super) fn refuse_moves(families: &Families, destination: impl Fn(&Labels) -> Option<String>) -> Result<(), String> {
+    for family in families.values() {
+        for series in series_of(family)? {
+            if let Some(tenant) = destination(&series) {
+                let series = describe(series.canonical());
+                return Err(format!("relabelling moves {series} to the tenant {tenant:?}: push its group there"));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Nearly all groups differ in the value of a label that both keys have.
 fn may_share_series(key: &Labels, other: &Labels) -> bool {
     key.iter().all(|(name, value)| ["", value].contains(&other.get(name)))

@@ -1,0 +1,2 @@
+- target_label: __name__
+  replacement: http_server_requests_total
