@@ -1,2 +1,4 @@
-- target_label: __name__
+- source_labels: [__name__]
+  regex: http_requests_total
+  target_label: __name__
   replacement: http_server_requests_total
