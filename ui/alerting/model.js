@@ -211,3 +211,16 @@ export function mergeChanges(logged, alerts) {
   }
   return [...moments.values()].sort((a, b) => secondsOf(a.time) - secondsOf(b.time));
 }
+
+/** The runbook's address, if it can be a link. @param {Labels} annotations */
+export function runbookOf({ runbook_url: url, runbook }) {
+  return [url, runbook].find(webLink);
+}
+
+/**
+ * Splits a text at its http and https addresses, which get the odd places. The punctuation behind one is no part of it.
+ * @param {string} text
+ */
+export function splitAtLinks(text) {
+  return text.split(/\b(https?:\/\/(?:[^\s<>"|()]|\([^\s<>"|()]*\))+(?<![.,;:!?'*`\]]))/i);
+}

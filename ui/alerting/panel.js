@@ -1,7 +1,8 @@
 /**
  * The panel beside the lists of Alerts and Rules, and its parts: graph, calendar, rule, labels and annotations.
  *
- * *Invariants:* an annotation becomes a link only if it is an http or https URL; no query counts as a use of a metric.
+ * *Invariants:* only an http or https URL becomes a link, and shows its own address; no query counts as a use of a
+ * metric.
  * *Not here:* the log of state changes and notifications (story.js).
  */
 
@@ -19,7 +20,9 @@ import { LabelChips, loaded, Query, When } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
 import { usePanel } from '../parts/figures.js';
 import { DAY, isInScope, loadPeriods, useUnit } from './history.js';
-import { fixedLabels, mergePeriods, rangeAround, systemOf, valueQuery, valueQueryOf, webLink } from './model.js';
+import {
+  fixedLabels, mergePeriods, rangeAround, runbookOf, splitAtLinks, systemOf, valueQuery, valueQueryOf, webLink,
+} from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('./model.js').Period} Period */
@@ -99,13 +102,24 @@ export function RuleText({ rule: { query, duration, keepFiringFor, interval, fil
       ` · every ${formatDuration(interval)}`, node && ` on ${node}`));
 }
 
+/** An annotation whose addresses can be clicked, unless it is still a template. @param {string} text */
+export function withLinks(text) {
+  return splitAtLinks(text).map((part, index) => {
+    const link = index % 2 === 1 && !text.includes('{{') && webLink(part);
+    return link ? h('a', { href: link, rel: 'noreferrer' }, part) : part;
+  });
+}
+
+/** @param {{annotations: import('./model.js').Labels}} props */
+export function RunbookButton({ annotations }) {
+  const link = webLink(runbookOf(annotations));
+  return link && h(Button, { href: link }, 'Runbook');
+}
+
 /** @param {{labels: import('./model.js').Labels, annotations: import('./model.js').Labels}} props */
 export function LabelsAndAnnotations({ labels, annotations }) {
-  const entries = Object.entries(annotations).map(([name, text]) => {
-    const link = text.includes('{{') ? undefined : webLink(text);
-    return [h('dt', { class: 'muted' }, name),
-      h('dd', null, link ? h('a', { href: link, rel: 'noreferrer' }, text) : text)];
-  });
+  const entries = Object.entries(annotations).map(([name, text]) =>
+    [h('dt', { class: 'muted' }, name), h('dd', { class: 'linked' }, withLinks(text))]);
   return h(Fragment, null,
     Object.keys(labels).length > 0 && [h('h3', null, 'Labels'), h(LabelChips, { labels })],
     entries.length > 0 && [h('h3', null, 'Annotations'), h('dl', { class: 'annotations small' }, entries)]);

@@ -14,10 +14,11 @@ import { formatLabels, matchersOf, sharedLabels, withoutLabels } from '../core/p
 import { href, zone } from '../core/state.js';
 import { formatMoment, secondsOf } from '../core/time.js';
 import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
-import { Button, CopyButton } from '../parts/controls.js';
-import { hostOf, mergeChanges, sinceOf, webLink } from './model.js';
+import { CopyButton } from '../parts/controls.js';
+import { hostOf, mergeChanges, runbookOf, sinceOf } from './model.js';
 import {
-  Calendar, ChangesButton, ExploreButton, LabelsAndAnnotations, Panel, RuleGraph, RuleText, SilenceButton, Timeline,
+  Calendar, ChangesButton, ExploreButton, LabelsAndAnnotations, Panel, RuleGraph, RuleText, RunbookButton,
+  SilenceButton, Timeline, withLinks,
 } from './panel.js';
 
 /** @typedef {import('./model.js').Instances} Instances */
@@ -142,24 +143,18 @@ function toTicket({ rule, alerts, total, commonLabels, attempts, delivery }) {
   ].filter(Boolean).join('\n');
 }
 
-/** The runbook's address, if it can be a link. @param {import('./model.js').Labels} annotations */
-function runbookOf({ runbook_url: url, runbook }) {
-  return [url, runbook].find(webLink);
-}
-
 /** @param {Story} story */
 function Actions(story) {
   const { rule, alerts, commonLabels, delivery } = story;
   // A silence sees the labels after relabelling. Those in which the alerts differ are left out.
   const labels = delivery?.labels ? withoutLabels(delivery.labels, withoutLabels(alerts[0].labels, commonLabels))
     : { ...commonLabels, alertname: rule.name };
-  const link = webLink(runbookOf(alerts.at(0)?.annotations ?? {}));
   return h('div', { class: 'bar actions' },
     h(SilenceButton, { match: matchersOfLabels(labels), fires: !!delivery?.alert && alerts.at(0)?.state === 'firing' }),
     h(ExploreButton, { rule, alerts }),
     alerts.length > 0 && h(ChangesButton,
       { labels: { ...commonLabels, alertname: rule.name }, starts: alerts.map(({ activeAt }) => activeAt) }),
-    link && h(Button, { href: link }, 'Runbook'),
+    h(RunbookButton, { annotations: alerts.at(0)?.annotations ?? {} }),
     h(CopyButton, { kind: 'bare', label: 'Copy as text', text: () => toTicket(story) }));
 }
 
@@ -199,7 +194,7 @@ export function StoryPanel({ onClose, ...selection }) {
     const shown = [summary, runbookOf(annotations)];
     const level = alerts.at(0)?.severity ?? severityLevel(rule.labels.severity);
     return h(Panel, { title: rule.name, status: h(Status, story), onClose },
-      h('p', { class: 'muted' }, summary),
+      h('p', { class: 'muted linked' }, withLinks(summary)),
       h(Actions, { ...story, delivery: delivery.data }),
       loaded(delivery, (data) => data && outcome(story, data)),
       rule.lastError ? h(Notice, { level: 'critical' }, rule.lastError) : h(RuleGraph, { rule, alerts, labels, level }),

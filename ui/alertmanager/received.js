@@ -2,9 +2,10 @@
 
 import { Fragment, h } from '../vendor/libs.js';
 import { webLink } from '../alerting/model.js';
-import { ChangesButton, LabelsAndAnnotations, Panel, SilenceButton } from '../alerting/panel.js';
+import { ChangesButton, LabelsAndAnnotations, Panel, RunbookButton, SilenceButton } from '../alerting/panel.js';
+import { StoryPanel } from '../alerting/story.js';
 import { call, useLoad } from '../core/api.js';
-import { formatLabels } from '../core/promql.js';
+import { escapeRegex, formatLabels, selector } from '../core/promql.js';
 import { href, hrefWith, param, params, setParams } from '../core/state.js';
 import { Empty, loaded, severityLevel, Sign, useSteadyList } from '../parts/content.js';
 import { Button, classes, CopyButton } from '../parts/controls.js';
@@ -16,11 +17,39 @@ import { alertTable, Filters, groupTable, selection, when } from './parts.js';
 /** @type {import('../parts/params.js').Options} */
 const STATES = [['', 'Firing'], ['active', 'Not muted'], ['suppressed', 'Muted'], ['resolved', 'Ended']];
 
-/** @param {{fingerprint: string}} props */
+/** Several alerts of a rule may become one by relabelling. */
+const MAX_CANDIDATES = 5;
+
+/**
+ * The alert of a rule that the Alertmanager has under these labels. It lacks the external ones among them.
+ * @param {import('./model.js').Alert} received @param {AbortSignal} signal
+ */
+async function findOrigin({ labels, fingerprint }, signal) {
+  if (!labels.alertname) return undefined;
+  const matchers = Object.entries(labels).map(([name, value]) =>
+    (name === 'alertname' ? { name, op: '=', value } : { name, op: '=~', value: `${escapeRegex(value)}|` }));
+  /** @type {import('../alerting/model.js').Instances} */
+  const { alerts } = await call('alerting/instances',
+    { 'match[]': selector('', matchers), state: ['firing', 'inactive'], limit: MAX_CANDIDATES }, { signal });
+  for (const alert of alerts) {
+    const story = await call('alertmanager/story', { labels: JSON.stringify(alert.labels) }, { signal });
+    if (story.alert?.fingerprint === fingerprint) return alert;
+  }
+  return undefined;
+}
+
+/** An alert of a rule has the same panel as in the list of rules. @param {{fingerprint: string}} props */
 function AlertPanel({ fingerprint }) {
-  /** @type {import('../core/api.js').Load<import('./model.js').Story>} */
-  const load = useLoad((signal) => call('alertmanager/story', { fingerprint }, { signal }), [], { live: 'poll' });
+  const load = useLoad(async (signal) => {
+    /** @type {import('./model.js').Story} */
+    const story = await call('alertmanager/story', { fingerprint }, { signal });
+    return { ...story, origin: story.alert && await findOrigin(story.alert, signal) };
+  }, [], { live: 'poll' });
   const onClose = () => setParams({ alert: null }, { push: true });
+  if (load.data?.origin) {
+    const [{ rule, fingerprint: own }, scope] = [load.data.origin, { matchers: [], search: '', severities: [] }];
+    return h(StoryPanel, { rule, fingerprint: own, state: 'firing', filter: {}, scope, onClose });
+  }
   return h('div', { class: 'aside stack' }, loaded(load, (story) => {
     if (!story.alert) return h(Panel, { title: 'The alert is gone', status: null, onClose }, h(Verdicts, story));
     const { labels, annotations, startsAt, endsAt, generatorURL } = story.alert;
@@ -32,7 +61,7 @@ function AlertPanel({ fingerprint }) {
     return h(Panel, { title: labels.alertname ?? 'Without a name', status, onClose },
       h('div', { class: 'bar actions' }, h(SilenceButton, { match: matchersOfLabels(labels), fires }),
         source && h(Button, { icon: 'explore', href: source }, 'Source'),
-        h(ChangesButton, { labels, starts: [startsAt] }),
+        h(ChangesButton, { labels, starts: [startsAt] }), h(RunbookButton, { annotations }),
         h(CopyButton, { kind: 'bare', label: 'Copy as text', text })),
       h(Verdicts, story), h(Groups, story), h(LabelsAndAnnotations, { labels, annotations }));
   }));

@@ -7,7 +7,7 @@
  */
 
 import { computed, effect, signal, useEffect, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
-import { contradicts } from './promql.js';
+import { contradicts, matchersOf, selector } from './promql.js';
 import { followClock, href, now, param, toQuery } from './state.js';
 import { parseDuration } from './time.js';
 
@@ -53,6 +53,10 @@ import { parseDuration } from './time.js';
 
 /** The most rows that the node sends at once. */
 export const MAX_ROWS = 500;
+/** Five minutes may hold less than two samples that lie further apart. */
+export const LONG_SPACING_SECONDS = 100;
+/** It holds three samples of a job that is scraped hourly. */
+const SPACING_SPAN_SECONDS = 10_800;
 /** Silences, findings and the queries of other nodes change without an event. */
 const POLL_INTERVAL_MS = 15_000;
 const LIVE_TIMEOUT_MS = 10_000;
@@ -201,6 +205,25 @@ export async function metricMetadata(metric, signal) {
   const entries = Object.values(await call('metadata', { metric, limit_per_metric: 1 }, { signal })).flat();
   const family = metric.replace(/(?<=.)_(bucket|count|sum|total)$/, '');
   return entries[0] ?? (family === metric ? undefined : metricMetadata(family, signal));
+}
+
+/**
+ * The usual seconds between the samples of one series of `match` before `end`, if they are too many for the usual
+ * lookback and range of `rate`; else 0.
+ * @param {string} match @param {number} end @param {number} longest the limit on a query @param {AbortSignal} signal
+ */
+export async function loadLongSpacing(match, end, longest, signal) {
+  const span = Math.floor(Math.min(SPACING_SPAN_SECONDS, longest));
+  const [labels] = await call('series', { 'match[]': match, start: end - span, end, limit: 1, track: 'false' },
+    { signal });
+  if (!labels) return 0;
+  const query = `${selector('', matchersOf(labels))}[${span}s]`;
+  const { result } = await call('query', { query, time: end, track: 'false' }, { signal });
+  /** @type {number[]} */
+  const times = (result[0]?.values ?? result[0]?.histograms ?? []).map((/** @type {[number]} */ [time]) => time);
+  const gaps = times.slice(1).map((time, index) => Math.round(time - times[index])).sort((a, b) => a - b);
+  const median = gaps[Math.floor((gaps.length - 1) / 2)] ?? 0;
+  return median > LONG_SPACING_SECONDS ? median : 0;
 }
 
 /** @type {Set<{topic: Topic | 'poll', refresh: () => void, lastAt: number}>} */

@@ -111,6 +111,18 @@ export function formatValue(value, unit = '') {
   }
 }
 
+/**
+ * A value as one would say it, where no threshold is near. Only a share stays short of 100 %.
+ * @param {number | undefined} value @param {Unit} [unit]
+ */
+export function formatRough(value, unit) {
+  return formatValue(value, unit).replace(/^-?[\d,]+\.\d+(?![\de])/, (text) => {
+    const exact = Number(text.replaceAll(',', ''));
+    const rough = Math.abs(exact) < 100 ? Number(exact.toPrecision(3)) : Math.round(exact);
+    return unit === 'ratio' && rough === 100 ? text : grouped.format(rough);
+  });
+}
+
 /** RFC 4180. Text that a spreadsheet would run as a formula gets a leading apostrophe. @param {unknown[][]} rows */
 export function toCsv(rows) {
   const field = (/** @type {unknown} */ value) => {

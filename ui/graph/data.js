@@ -32,8 +32,6 @@ import { roundStep, toDuration } from '../core/time.js';
 
 export const COLOURS = 8;
 const MAX_REMEMBERED_STYLES = 20_000;
-/** A shorter time after the last whole step is not worth a second query. */
-const MIN_REST_SECONDS = 60;
 
 /** @type {Map<string, number>} */
 const styles = new Map();
@@ -106,7 +104,7 @@ export async function queryRange(query, { from, to }, step, { signal, limit = 10
   const last = Math.floor(to / step);
   const first = Math.min(Math.ceil(from / step), last);
   // These functions would have another value in a query of a single step.
-  const hasRest = toEnd && to - last * step >= MIN_REST_SECONDS && !/\b(start|end|range|step)\s*\(/i.test(query);
+  const hasRest = toEnd && to - last * step >= 0.001 && !/\b(start|end|range|step)\s*\(/i.test(query);
   const grid = { start: first * step, step, steps: last - first + (hasRest ? 2 : 1), end: hasRest ? to : undefined };
   const parts = [[first * step, last * step], ...(hasRest ? [[to, to]] : [])];
   const bodies = await Promise.all(parts.map(async (part) => {

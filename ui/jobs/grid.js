@@ -7,7 +7,7 @@
  */
 
 import { Fragment, h, useLayoutEffect, useState } from '../vendor/libs.js';
-import { call, effectiveTenant, search, useLoad } from '../core/api.js';
+import { call, effectiveTenant, loadLongSpacing, loadTimeLimits, search, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import {
@@ -19,9 +19,10 @@ import { Empty, loaded, Notice, Sign, warningNotice } from '../parts/content.js'
 import { Button, CopyButton, Items, MatcherField, Popover, TextField } from '../parts/controls.js';
 import { matchers, offset, Pages, seriesMatchers } from '../parts/params.js';
 import { RangePicker, refreshes, RefreshMenu } from '../parts/range.js';
+import { STEPS } from './lines.js';
 import { labelMatchers, plansOf, withBucketTypes } from './plans.js';
 import { Ranking, SECONDS_AFTER } from './ranking.js';
-import { STEPS, Tile } from './tile.js';
+import { Tile } from './tile.js';
 
 /**
  * @typedef {Awaited<ReturnType<typeof loadContents>>} Contents
@@ -32,19 +33,23 @@ import { STEPS, Tile } from './tile.js';
 const MAX_METRICS = 10_000;
 const PAGE_GRAPHS = 120;
 const MAX_MENU_TARGETS = 50;
-/** It holds two samples of the slowest usual scrape interval. */
+/** It holds three samples, unless their spacing is long. */
 const RATE_SECONDS = 300;
 /** The signs of the states of a target, in the order in which targets are listed. */
 const STATES = /** @type {const} */ ({ down: 'critical', up: 'well', unknown: 'unknown' });
 
-/** The targets with their state at the end. @param {{start: number, end: number}} times @param {AbortSignal} signal */
-async function loadTargets(times, signal) {
+/**
+ * The targets with their state at the end. One whose probe fails is down.
+ * @param {{start: number, end: number}} times @param {number | undefined} lookback @param {AbortSignal} signal
+ */
+async function loadTargets(times, lookback, signal) {
   const others = params('match');
-  const query = `min by (instance) (${selector('up', labelMatchers(matchers()))})`;
+  const states = ['probe_success', 'up'].map((name) => selector(name, labelMatchers(matchers())));
+  const query = `min by (instance) (${states.join(' or ')})`;
   /** @type {[string[], {result: import('./jobs.js').Row[]}]} */
   const [names, { result }] = await Promise.all([
     call('label/instance/values', { 'match[]': selector('', seriesMatchers()), ...times, track: 'false' }, { signal }),
-    call('query', { query, time: Math.min(times.end, now()), track: 'false' }, { signal }),
+    call('query', { query, time: Math.min(times.end, now()), lookback_delta: lookback, track: 'false' }, { signal }),
   ]);
   const ups = new Map(result.map(({ metric, value }) => [metric.instance, value[1]]));
   const rank = (/** @type {Target} */ { state }) => Object.keys(STATES).indexOf(state);
@@ -63,16 +68,18 @@ async function loadContents(signal) {
   if (param('at') && at === undefined) throw new Error(`“${param('at')}” is not a time. Remove “at” from the link.`);
   const range = await allowedRange(wanted, signal);
   const times = { start: range.from, end: range.to };
+  const spacing = await loadLongSpacing(all, Math.min(range.to, now()), (await loadTimeLimits(signal)).length, signal);
+  const [lookback, shortest] = [2 * spacing || undefined, Math.max(RATE_SECONDS, 3 * spacing)];
   const [{ results, trailer }, targets] = await Promise.all([
     search('metric_names', { 'match[]': all, ...times, include_metadata: 'true', limit: MAX_METRICS }, { signal }),
-    loadTargets(times, signal),
+    loadTargets(times, lookback, signal),
   ]);
   const metrics = await withBucketTypes(results, (more) => call('label/__name__/values',
     { 'match[]': selector('', [...scope, ...more]), ...times, track: 'false' }, { signal }));
-  const plan = (/** @type {number} */ window) => plansOf(metrics, scope, toDuration(window), targets.length <= 1);
+  const plan = (/** @type {number} */ window) => plansOf(metrics, scope, toDuration(window), targets.length);
   return {
-    range, scope, targets, at, isCut: Boolean(trailer.has_more), outlines: at === undefined ? [] : plan(RATE_SECONDS),
-    plans: plan(Math.max(RATE_SECONDS, roundStep(range.to - range.from, STEPS))), warnings: trailer.warnings,
+    range, scope, targets, at, isCut: Boolean(trailer.has_more), outlines: at === undefined ? [] : plan(shortest),
+    plans: plan(Math.max(shortest, roundStep(range.to - range.from, STEPS))), warnings: trailer.warnings, lookback,
   };
 }
 
@@ -121,7 +128,7 @@ function searched(plans) {
 }
 
 /** @param {Contents & {findings?: import('./ranking.js').Findings}} props */
-function Tiles({ plans, range, at, findings }) {
+function Tiles({ plans, range, lookback, at, findings }) {
   const score = (/** @type {import('./plans.js').Plan} */ { title }) => findings?.get(title)?.score ?? 0;
   const found = searched(plans).sort((a, b) => score(b) - score(a));
   if (found.length === 0) {
@@ -131,7 +138,7 @@ function Tiles({ plans, range, at, findings }) {
   const bands = at === undefined ? [] : [{ from: at, to: at + SECONDS_AFTER }];
   return h(Fragment, null,
     h('div', { class: 'tiles' }, found.slice(offset(), offset() + PAGE_GRAPHS).map((plan) =>
-      h(Tile, { key: plan.title, plan, range, bands, findings }))),
+      h(Tile, { key: plan.title, plan, range, lookback, bands, findings }))),
     h(Pages, { total: found.length, size: PAGE_GRAPHS }));
 }
 

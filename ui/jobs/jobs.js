@@ -7,9 +7,9 @@
  */
 
 import { Fragment, h, useEffect, useState } from '../vendor/libs.js';
-import { call, loadTimeLimits, maySee, useLoad } from '../core/api.js';
+import { call, LONG_SPACING_SECONDS, loadLongSpacing, loadTimeLimits, maySee, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
-import { formatMatcher } from '../core/promql.js';
+import { formatMatcher, selector } from '../core/promql.js';
 import { href, hrefWith, minute, now, param, params, setParams } from '../core/state.js';
 import {
   Empty, Failure, lazy, Notice, RemoteWrite, RowLink, severityLevel, Sign, useSteadyList, warningNotice,
@@ -23,6 +23,7 @@ import { offset, Pages } from '../parts/params.js';
  * @property {string} name
  * @property {number} up targets, like `down`
  * @property {number} down
+ * @property {number} [spacing] the seconds between its samples, if they are rare
  * @property {{critical: number, warning: number, info: number}} alerts
  * @property {(number | undefined)[]} past the share of its targets that were up in each slot; empty without `up`
  */
@@ -35,11 +36,18 @@ const SLOTS = 30;
 const SLOT_SECONDS = 120;
 /** The list waits this long for the last hour, which may add jobs and so move the others. */
 const PAST_WAIT_MS = 2000;
+const MAX_SLOW_JOBS = 30;
 const SEVERITIES = /** @type {const} */ (['critical', 'warning', 'info']);
+
+/** Counts targets by state. One whose probe fails is down. @param {import('../core/promql.js').Matcher[]} matchers */
+function statesQuery(matchers) {
+  const [up, probe] = ['up', 'probe_success'].map((name) => selector(name, matchers));
+  return `count_values by (job) ("up", (${probe} and ${up}) or ${up})`;
+}
 
 /** @param {AbortSignal} signal */
 async function loadPresent(signal) {
-  const queries = ['count_values by (job) ("up", up)', 'count by (job, severity) (ALERTS{alertstate="firing"})'];
+  const queries = [statesQuery([]), 'count by (job, severity) (ALERTS{alertstate="firing"})'];
   const warnings = new Set();
   /** @type {Row[][]} */
   const rows = await Promise.all(queries.map(async (query) =>
@@ -47,17 +55,40 @@ async function loadPresent(signal) {
   return { rows, warnings };
 }
 
-/** @param {AbortSignal} signal @returns {Promise<{names: string[], rows: Row[], end: number}>} */
+/**
+ * The jobs whose samples are too rare for the usual lookback, with the states of their targets.
+ * @param {number} longest the limit on a query @param {AbortSignal} signal
+ * @returns {Promise<{name: string, spacing: number, states: Row[]}[]>}
+ */
+async function loadSlowJobs(longest, signal) {
+  const span = Math.floor(Math.min(SLOTS * SLOT_SECONDS, longest));
+  const counts = `max by (job) (count_over_time(up{job!=""}[${span}s])) < ${span / LONG_SPACING_SECONDS}`;
+  /** @type {{result: Row[]}} */
+  const { result } = await call('query', { query: `bottomk(${MAX_SLOW_JOBS}, ${counts})`, track: 'false' }, { signal });
+  const found = await Promise.all(result.map(async ({ metric: { job: name } }) => {
+    const matchers = [{ name: 'job', op: '=', value: name }];
+    const spacing = await loadLongSpacing(selector('up', matchers), now(), longest, signal);
+    const query = { query: statesQuery(matchers), lookback_delta: 2 * spacing, track: 'false' };
+    return spacing ? [{ name, spacing, states: (await call('query', query, { signal })).result }] : [];
+  }));
+  return found.flat();
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @returns {Promise<{names: string[], rows: Row[], end: number, slow: Awaited<ReturnType<typeof loadSlowJobs>>}>}
+ */
 async function loadPast(signal) {
   const { length } = await loadTimeLimits(signal);
   const end = Math.ceil(now() / SLOT_SECONDS) * SLOT_SECONDS;
   const start = end - SLOT_SECONDS * Math.min(SLOTS - 1, Math.floor(length / SLOT_SECONDS));
   const query = `avg by (job) (min_over_time(up[${SLOT_SECONDS}s]) or up)`;
-  const [names, { result }] = await Promise.all([
+  const [names, { result }, slow] = await Promise.all([
     call('label/job/values', { start, end, track: 'false' }, { signal }),
     call('query_range', { query, start, end, step: SLOT_SECONDS, track: 'false' }, { signal }),
+    loadSlowJobs(length, signal),
   ]);
-  return { names, rows: result, end };
+  return { names, rows: result, end, slow };
 }
 
 /** @param {Job} job @returns {{level: import('../parts/content.js').Level, text: string, trouble: number}} */
@@ -72,7 +103,7 @@ function healthOf({ up, down, past }) {
 }
 
 /** Trouble first, and Metrolith last. @param {Row[][]} present @param {Awaited<ReturnType<typeof loadPast>>} [past] */
-function toJobs([targets, alerts], { names, rows, end } = { names: [], rows: [], end: 0 }) {
+function toJobs([targets, alerts], { names, rows, end, slow } = { names: [], rows: [], end: 0, slow: [] }) {
   /** @type {Map<string, Job>} */
   const jobs = new Map();
   const jobOf = (name = '') => {
@@ -81,7 +112,9 @@ function toJobs([targets, alerts], { names, rows, end } = { names: [], rows: [],
     return job;
   };
   names.forEach(jobOf);
-  for (const { metric, value } of targets) jobOf(metric.job)[metric.up === '0' ? 'down' : 'up'] += Number(value[1]);
+  for (const { name, spacing } of slow) jobOf(name).spacing = spacing;
+  const all = [...targets.filter(({ metric }) => !jobOf(metric.job).spacing), ...slow.flatMap(({ states }) => states)];
+  for (const { metric, value } of all) jobOf(metric.job)[metric.up === '0' ? 'down' : 'up'] += Number(value[1]);
   for (const { metric, value } of alerts) jobOf(metric.job).alerts[severityLevel(metric.severity)] += Number(value[1]);
   for (const { metric, values } of rows) {
     const shares = new Map(values.map(([time, share]) => [SLOTS - 1 - (end - time) / SLOT_SECONDS, Number(share)]));
@@ -102,18 +135,24 @@ function Past({ past }) {
   return h('div', { class: 'job-past', role: 'img', title }, tones.map((tone) => h('span', { class: tone })));
 }
 
+/** In an hour, the first samples of a new job would be a dot, and so would a slow job. @param {Job} job */
+function firstView({ spacing, past, up, down }) {
+  if (spacing) return { from: spacing > 900 ? 'now-24h' : 'now-6h' };
+  const first = past.findIndex((share) => share !== undefined);
+  const age = first >= 0 ? SLOT_SECONDS * (SLOTS - first) : up + down > 0 ? 0 : Infinity;
+  return age <= 300 ? { from: 'now-5m', refresh: '5s' } : age <= 900 ? { from: 'now-15m', refresh: '15s' } : {};
+}
+
 /** @param {Job} job */
 function JobCard(job) {
   const { level, text } = healthOf(job);
   const match = formatMatcher({ name: 'job', op: '=', value: job.name });
-  // In an hour, the first samples of a new job would be a dot.
-  const age = SLOT_SECONDS * (SLOTS - job.past.findIndex((share) => share !== undefined));
-  const from = param('from') || (age <= 300 ? 'now-5m' : age <= 900 && 'now-15m');
+  const view = param('from') ? {} : firstView(job);
   const worst = SEVERITIES.find((severity) => job.alerts[severity] > 0);
   const firing = SEVERITIES.reduce((sum, severity) => sum + job.alerts[severity], 0);
   const alerts = worst && h(Sign, { level: worst }, formatCount(firing, 'alert'));
   return h('li', { class: 'card job' },
-    h('h2', null, h(RowLink, { href: hrefWith({ match, from, search: null, offset: null }) }, job.name)),
+    h('h2', null, h(RowLink, { href: hrefWith({ match, ...view, search: null, offset: null }) }, job.name)),
     h('div', { class: 'bar' }, h('span', { class: 'grow' }, h(Sign, { level }, text)),
       alerts && maySee('team') ? h('a', { href: href('alerts', { match }) }, alerts) : alerts),
     h(Past, job));

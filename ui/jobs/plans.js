@@ -1,8 +1,8 @@
 /**
  * Chooses the query and the unit of each graph of a grid.
  *
- * *Invariants:* pure; every selector has the grid's matchers; every query aggregates, so its answer stays small
- * however many series a job has.
+ * *Invariants:* pure; every selector has the grid's matchers; every query but `each` aggregates, so its answer stays
+ * small however many series a job has.
  * *Not here:* running the queries (tile.js, comparison.js).
  */
 
@@ -13,7 +13,8 @@ import { parseDuration } from '../core/time.js';
 /**
  * @typedef {import('../core/promql.js').Matcher} Matcher
  * @typedef {{name: string, type?: string, types_differ?: boolean, help?: string, unit?: string}} Metric
- * @typedef {{matchers: Matcher[], window: string, names: Set<string>}} Scope `window` is the range of `rate`
+ * @typedef {{matchers: Matcher[], window: string, names: Set<string>, targets: number}} Scope `window` is the range
+ *   of `rate`
  * @typedef {object} Plan
  * @property {string} title unique in its grid
  * @property {string} caption what the query computes
@@ -21,6 +22,9 @@ import { parseDuration } from '../core/time.js';
  * @property {import('../core/format.js').Unit} unit
  * @property {string} series the selector whose labels can break it down
  * @property {(labels: string[]) => string} query with a line for each value of the labels
+ * @property {{query: string, caption: string, count?: number}} [each] drawn unless it is broken down, so that no mean
+ *   or sum hides one target. It has `count` lines, or else one for each of `series`
+ * @property {Plan} [moment] replaces it if the values turn out to be Unix times
  * @property {string} [by] the label that breaks it down at first
  * @property {number} [grain] what one event adds to the values, unless a single one matters
  * @property {Plan} [native] replaces it if the samples turn out to be native histograms
@@ -30,6 +34,9 @@ import { parseDuration } from '../core/time.js';
 const KERNEL_COUNTERS = /^node_(vmstat_(pg|pswp|oom)|netstat_(?!.*_(CurrEstab|Forwarding|DefaultTTL|MaxConn|Rto)))/;
 /** One such event can explain an incident. */
 const GRAVE_EVENTS = /(^|_)(restart|oom|panic|crash|leader_change)/;
+
+const MAYBE_MOMENTS = /time|expir|not_(after|before)|_created$|_last_|_at$/;
+const DEADLINES = /expir|not_after|(^|_)next_|deadline|_until/;
 
 /** A selector cannot name its metric twice. @param {Matcher[]} matchers */
 export function labelMatchers(matchers) {
@@ -69,40 +76,57 @@ function aggregate(operator, labels, operand) {
   return `${operator}${labels.length > 0 ? ` by (${labels.map(labelName).join(', ')}) ` : ''}(${operand})`;
 }
 
+/** Unix times as the time left, or as an age. 0 means never. @param {Metric} metric @param {string} series */
+function momentPlan({ name, help }, series) {
+  const [plan, set] = [{ title: name, help, series, unit: /** @type {const} */ ('seconds') }, `${series} > 0`];
+  return /** @type {Plan} */ (DEADLINES.test(name) ? {
+    ...plan, caption: 'Least time left', query: (by) => `${aggregate('min', by, set)} - time()`,
+    each: { caption: 'Time left', query: `(${set}) - time()` },
+  } : {
+    ...plan, caption: 'Time since the latest', query: (by) => `time() - ${aggregate('max', by, set)}`,
+    each: { caption: 'Age', query: `time() - (${set})` },
+  });
+}
+
 /** @param {Metric} metric @param {Scope} scope @returns {Plan} */
 function metricPlan(metric, scope, type = typeOf(metric, scope)) {
-  const [{ name, help }, { matchers, window, names }] = [metric, scope];
+  const [{ name, help }, { matchers, window, names, targets }] = [metric, scope];
   const [series, kind] = [selector(name, matchers), kindOf(name, type)];
   const base = baseUnit(name, new Map([[name, metric.unit ?? '']]));
   /** @type {(caption: string, unit: Plan['unit'], query: Plan['query']) => Plan} */
   const plan = (caption, unit, query) => ({ title: name, help, series, caption, unit, query });
+  /** @type {typeof plan} */
+  const byTarget = (caption, unit, query) => ({
+    ...plan(caption, unit, query),
+    each: targets > 1 ? { caption: `${caption}, by target`, query: query(['instance']), count: targets } : undefined,
+  });
   const rate = (/** @type {string[]} */ by, of = series) => aggregate('sum', by, `rate(${of}[${window}])`);
   if (kind === 'buckets' || kind === 'histogram') {
     const bounds = kind === 'buckets' ? ['le'] : [];
-    return plan('99th percentile', base, (by) => `histogram_quantile(0.99, ${rate([...bounds, ...by])})`);
+    return byTarget('99th percentile', base, (by) => `histogram_quantile(0.99, ${rate([...bounds, ...by])})`);
   }
   const count = `${name.replace(/_sum$/, '')}_count`;
   if (kind === 'counter' && name.endsWith('_sum') && names.has(count)) {
-    return plan('Mean observation', base, (by) => `${rate(by)} / ${rate(by, selector(count, matchers))}`);
+    return byTarget('Mean observation', base, (by) => `${rate(by)} / ${rate(by, selector(count, matchers))}`);
   }
   if (kind === 'counter') {
     const counted = name.endsWith('_count') ? '' : base;
     const grain = counted || GRAVE_EVENTS.test(name) ? 0 : 1 / Number(parseDuration(window));
-    return { ...plan('Per second', counted === 'bytes' ? 'bytes/s' : '/s', rate), grain };
+    return { ...byTarget('Per second', counted === 'bytes' ? 'bytes/s' : '/s', rate), grain };
   }
   if (name.endsWith('_info')) return plan('Number of series', '', (by) => aggregate('count', by, series));
-  if (base === 'timestamp') {
-    return plan('Time since the latest', 'seconds', (by) => `time() - ${aggregate('max', by, `${series} > 0`)}`);
-  }
+  if (base === 'timestamp') return momentPlan(metric, series);
   if (type === 'summary') {
     return plan('Highest of each quantile', base, (by) => aggregate('max', ['quantile', ...by], series));
   }
   const native = type === 'unknown' ? metricPlan(metric, scope, 'histogram') : undefined;
-  return { ...plan('Mean', base, (by) => aggregate('avg', by, series)), native };
+  const moment = base !== 'bytes' && MAYBE_MOMENTS.test(name) ? momentPlan(metric, series) : undefined;
+  const each = { caption: 'Value', query: series };
+  return { ...plan('Mean', base, (by) => aggregate('avg', by, series)), each, native, moment };
 }
 
-/** The graphs for which the node exporter's metrics are there. @param {Scope} scope @param {boolean} isOneHost */
-function hostPlans({ matchers, window, names }, isOneHost) {
+/** The graphs for which the node exporter's metrics are there. @param {Scope} scope */
+function hostPlans({ matchers, window, names, targets }) {
   /** @type {(metric: string, except?: Record<string, string>) => string} */
   const select = (metric, except = {}) =>
     selector(metric, [...matchers, ...Object.entries(except).map(([name, value]) => ({ name, op: '!~', value }))]);
@@ -110,7 +134,7 @@ function hostPlans({ matchers, window, names }, isOneHost) {
   const rate = (metric, except) => `rate(${select(metric, except)}[${window}])`;
   /** @type {(title: string, caption: string, metric: string, by: string, query: Plan['query']) => Plan[]} */
   const plan = (title, caption, metric, by, query) => (names.has(metric) ? [{
-    title, caption, query, series: select(metric), by: isOneHost ? by : 'instance',
+    title, caption, query, series: select(metric), by: targets <= 1 ? by : 'instance',
     unit: metric.endsWith('_bytes_total') ? 'bytes/s' : 'ratio',
   }] : []);
   /** @type {(title: string, metric: string) => Plan[]} */
@@ -119,10 +143,17 @@ function hostPlans({ matchers, window, names }, isOneHost) {
   const [cpu, memory] = ['node_cpu_seconds_total', 'node_memory_MemAvailable_bytes'];
   const [space, busy] = ['node_filesystem_avail_bytes', 'node_disk_io_time_seconds_total'];
   const noDisks = { fstype: 'tmpfs|ramfs|squashfs|erofs|iso9660' };
+  /** @type {Plan['query']} */
+  const cpuShare = (by) => {
+    const others = by.filter((label) => label !== 'mode');
+    const all = aggregate('sum', others, rate(cpu));
+    const total = `${aggregate('sum', others, rate(cpu, { mode: 'idle|iowait' }))} / ${all}`;
+    return others.length === by.length ? total
+      : `${aggregate('sum', by, rate(cpu, { mode: 'idle' }))} / ignoring (mode) group_left () ${all} `
+        + `or label_replace(${total}, "mode", "total", "", "")`;
+  };
   return [
-    plan('CPU', 'Share in use', cpu, 'mode', (by) =>
-      `${aggregate('sum', by, rate(cpu, { mode: by.includes('mode') ? 'idle' : 'idle|iowait' }))} / ignoring (mode) `
-      + `group_left () ${aggregate('sum', by.filter((label) => label !== 'mode'), rate(cpu))}`),
+    plan('CPU', 'Share in use', cpu, 'mode', cpuShare),
     plan('Memory', 'Share in use', memory, '', (by) =>
       `1 - ${aggregate('sum', by, select(memory))} / ${aggregate('sum', by, select('node_memory_MemTotal_bytes'))}`),
     plan('Disk space', 'Highest share in use', space, 'mountpoint', (by) =>
@@ -135,15 +166,16 @@ function hostPlans({ matchers, window, names }, isOneHost) {
 
 /**
  * A host's overview, then the job's own metrics, then those that any program has.
- * @param {Metric[]} metrics @param {Matcher[]} matchers @param {string} window @param {boolean} isOneHost
+ * @param {Metric[]} metrics @param {Matcher[]} matchers @param {string} window @param {number} targets
  */
-export function plansOf(metrics, matchers, window, isOneHost) {
-  const scope = { matchers: labelMatchers(matchers), window, names: new Set(metrics.map(({ name }) => name)) };
+export function plansOf(metrics, matchers, window, targets) {
+  const names = new Set(metrics.map(({ name }) => name));
+  const scope = { matchers: labelMatchers(matchers), window, names, targets };
   const isCreationTime = (/** @type {string} */ name) => name.endsWith('_created')
     && ['_total', '_count'].some((suffix) => scope.names.has(name.replace(/_created$/, suffix)));
   const rank = (/** @type {Metric} */ { name }) =>
     Number(/^(go|jvm|nodejs|process|promhttp|python|scrape)_|^up$|_info$/.test(name));
   const drawn = metrics.filter(({ name }) => !/^ALERTS(_FOR_STATE)?$/.test(name) && !isCreationTime(name))
     .sort((a, b) => rank(a) - rank(b));
-  return [...hostPlans(scope, isOneHost), ...drawn.map((metric) => metricPlan(metric, scope))];
+  return [...hostPlans(scope), ...drawn.map((metric) => metricPlan(metric, scope))];
 }

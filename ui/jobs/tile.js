@@ -3,22 +3,22 @@
  *
  * *Invariants:* it asks the node only while it is in view; no query counts as a use of a metric; it says so if it
  * leaves out lines.
- * *Not here:* the choice of its query (plans.js), drawing (graph/).
+ * *Not here:* its queries (plans.js, lines.js), drawing (graph/).
  */
 
 import { h, useEffect, useRef, useState } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
-import { descending, formatValue } from '../core/format.js';
+import { formatRough } from '../core/format.js';
 import { sharedLabels } from '../core/promql.js';
 import { href, param, params, setParams } from '../core/state.js';
-import { roundStep } from '../core/time.js';
-import { COLOURS, queryRange, toLines } from '../graph/data.js';
+import { COLOURS } from '../graph/data.js';
 import { Graph, Swatch } from '../graph/graph.js';
 import { Failure, loaded } from '../parts/content.js';
 import { Button, Menu } from '../parts/controls.js';
 import { matchers } from '../parts/params.js';
 import { setRange, zoomOut } from '../parts/range.js';
 import { CLEAR_CHANGE } from './change.js';
+import { loadLines } from './lines.js';
 
 /**
  * @typedef {import('./plans.js').Plan} Plan
@@ -27,7 +27,6 @@ import { CLEAR_CHANGE } from './change.js';
  * @typedef {import('./comparison.js').Finding} Finding
  */
 
-export const STEPS = 120;
 const SHOWN_LABELS = 3;
 /** Up to this number of series, labels with a single value are recognised, and not offered. */
 const MAX_SERIES = 100;
@@ -54,23 +53,6 @@ function useWhileInView(value) {
   }, []);
   if (isInView) seen.current = value;
   return { element, seen: seen.current };
-}
-
-/** @param {{plan: Plan, by: string[], range: Range}} wanted @param {AbortSignal} signal */
-async function loadLines({ plan, by, range }, signal) {
-  const step = roundStep(range.to - range.from, STEPS);
-  const run = (/** @type {string} */ query) =>
-    queryRange(query, range, step, { signal, limit: COLOURS, toEnd: true, params: { track: 'false' } });
-  let matrix = await run(plan.query(by));
-  const native = matrix.seriesCount > matrix.series.length ? plan.native : undefined;
-  const query = (native ?? plan).query(by);
-  if (native) matrix = await run(query);
-  const { truncated } = matrix;
-  // A plain `topk` would choose other lines at each step.
-  const peaks = `max_over_time((${query})[${Math.ceil(range.to - range.from)}s:${step}s] @ ${range.to})`;
-  if (truncated) matrix = await run(`(${query}) and topk(${COLOURS}, ${peaks})`);
-  const lines = toLines(matrix.series).sort((a, b) => descending(a.mean, b.mean));
-  return { ...matrix, lines, range, truncated, isNative: !!native };
 }
 
 /** The labels that can break a graph down. @param {{plan: Plan, range: Range}} wanted @param {AbortSignal} signal */
@@ -104,49 +86,50 @@ function Breakdown({ title, labels, by }) {
 
 /** `Rose from 0.2 to 14 on average for code=500`. @param {Finding} finding @param {Plan['unit']} unit */
 function describe({ before, after, labels }, unit) {
-  const [from, to] = [before, after].map((value) => formatValue(value && Number(value.toPrecision(3)), unit));
+  const [from, to] = [before, after].map((value) => formatRough(value, unit));
   const which = Object.entries(labels).map((pair) => pair.join('=')).join(', ');
   const what = before === undefined ? 'Began' : after === undefined ? 'Ended'
     : `${after > before ? 'Rose' : 'Fell'} from ${from} to ${to} on average`;
   return which ? `${what} for ${which}` : what;
 }
 
-/** The lines with their newest values. @param {{lines: import('../graph/data.js').Line[], unit: Plan['unit']}} props */
+/** The lines with their newest values. @param {Awaited<ReturnType<typeof loadLines>>} props */
 function Legend({ lines, unit }) {
   const unnamed = lines.length > 1 ? 'without the label' : lines[0].present.at(-1) ? 'last' : '';
   // A bare number would read as a part of the value.
   const name = (/** @type {[string, string]} */ pair) => (/^[\d.]+$/.test(pair[1]) ? pair.join('=') : pair[1]);
   return h('ul', { class: 'tile-legend small' }, lines.map((line) => h('li', null, h(Swatch, { line }),
-    h('span', { class: 'cut muted', title: line.name }, Object.entries(line.labels).map(name).join(' ') || unnamed),
-    line.present.at(-1) ? h('b', null, formatValue(line.last, unit)) : 'ended')));
+    h('span', { class: 'cut muted', title: line.name }, Object.entries(line.labels).map(name).join(' ') || unnamed,
+      line.holder && ` (${line.holder})`),
+    line.present.at(-1) ? h('b', null, formatRough(line.last, unit)) : 'ended')));
 }
 
-/** @param {{plan: Plan, range: Range, bands?: Band[], findings?: Map<string, Finding>}} props */
-export function Tile({ plan, range, bands, findings }) {
+/** @param {{plan: Plan, range: Range, lookback?: number, bands?: Band[], findings?: Map<string, Finding>}} props */
+export function Tile({ plan, range, lookback, bands, findings }) {
   const { title, help } = plan;
   const finding = findings?.get(title);
   const change = finding && finding.score >= CLEAR_CHANGE ? finding : undefined;
   const label = params('by').find((choice) => choice.startsWith(`${title}/`))?.slice(title.length + 1)
     ?? Object.keys(change?.labels ?? {}).find((name) => name !== 'quantile') ?? plan.by ?? '';
   const by = label ? [label] : [];
-  const { element, seen } = useWhileInView({ plan, by, range });
+  const { element, seen } = useWhileInView({ plan, by, range, lookback });
   const load = useLoad(async (signal) => seen && loadLines(seen, signal), [seen]);
   const labels = useLoad(async (signal) => seen && loadLabels(seen, signal), [seen?.plan.series, seen?.range]);
-  const { caption, unit, query } = (load.data?.isNative && plan.native) || plan;
-  const explore = href('explore', { q: query(by), from: param('from'), to: param('to') });
+  const { caption, unit, query } = load.data ?? { ...plan, query: plan.query(by), ...!label && plan.each };
+  const explore = href('explore', { q: query, from: param('from'), to: param('to') });
   return h('article', { class: 'card tile', ref: element, 'aria-label': title },
     h('header', null,
       h('div', { class: 'grow' }, h('h3', null, title),
         h('p', { class: 'muted small cut', title: help }, caption, help && ` · ${help}`)),
       h(Button, { kind: 'bare', icon: 'explore', label: `Open ${title} in Explore`, href: explore })),
-    change && h('p', { class: 'tile-change small' }, describe(change, unit)),
+    change && h('p', { class: 'tile-change small' }, describe(change, plan.unit)),
     findings && !finding && h('p', { class: 'warning small' }, 'Not compared'),
     seen && loaded(load, (data) => data && [
       h(Graph, {
         label: `Graph of ${title}`, range: data.range, grid: data.grid, lines: data.lines, unit, bands, height: 144,
         hourlyUntil: data.hourlyUntil, onZoom: setRange, onZoomOut: () => zoomOut(range),
       }),
-      data.lines.length > 0 ? h(Legend, { lines: data.lines, unit })
+      data.lines.length > 0 ? h(Legend, data)
         : h('p', { class: 'muted small' }, 'No value in this range.'),
       data.truncated && h('p', { class: 'muted small' }, `The ${COLOURS} highest lines. Explore has the others.`),
       data.warnings.map((warning) => h('p', { class: 'warning small' }, warning)),

@@ -30,7 +30,9 @@ writeFileSync(file, JSON.stringify({
 }));
 
 const { node, pageTest } = suite(async (node) => {
-  const rules = [{ alert: 'DiskFull', expr: 'vector(1)', labels: { severity: 'critical', note: HOSTILE } }];
+  const annotations = { runbook_url: 'https://wiki.example/d', summary: 'See https://status.example/a, or file:///a' };
+  const labels = { severity: 'critical', note: HOSTILE };
+  const rules = [{ alert: 'DiskFull', expr: 'vector(1)', labels, annotations }];
   await node.setRules('disks', { name: 'disks', interval: '2s', rules });
   const lastAttempts = async () => (await node.get('alertmanager/routes')).receivers
     .filter((/** @type {any} */ { integrations }) => integrations[0].lastAttempt).length;
@@ -88,6 +90,19 @@ pageTest('the link in a notification leads to the reason why nobody was told', a
   await page.getByText('Held back from chat (webhook) by another alert').waitFor();
   await page.getByRole('link', { name: 'alertname="NodeDown"' }).click();
   await page.getByText(/Sending to chat \(webhook\) failed: .*token revoked/).waitFor();
+});
+
+pageTest('an alert of a rule has the same view from the link in its notification', async (page) => {
+  const views = [];
+  for (const url of ['alerts', `${node.url}/alertmanager/#/alerts?receiver=pager`]) {
+    await page.goto(url);
+    await page.getByRole('link', { name: 'DiskFull' }).click();
+    await page.getByRole('group', { name: /^Graph of DiskFull/ }).waitFor();
+    const target = (/** @type {string} */ name) => page.getByRole('link', { name, exact: true }).getAttribute('href');
+    views.push(await Promise.all(['Runbook', 'https://status.example/a', 'What else changed?'].map(target)));
+    assert.equal(await page.locator('a[href^="file"]').count(), 0);
+  }
+  assert.deepEqual(views[1], views[0]);
 });
 
 pageTest('labels are tried on the routes, and a receiver is tested', async (page) => {

@@ -9,7 +9,7 @@ import { after } from 'node:test';
 import { checkScreen, DESKTOP, findProgram, HOSTILE, PHONE, settled, suite } from '../support/browser.js';
 import { ALERT_START, CHANGED, fleet } from '../support/fleet.js';
 import { evaluateOnce, steady } from '../support/incident.js';
-import { eventually, freeAddresses } from '../support/node.js';
+import { eventually, freeAddresses, samples } from '../support/node.js';
 
 /** @typedef {import('playwright-core').Page} Page */
 
@@ -93,10 +93,55 @@ for (const viewport of [DESKTOP, PHONE]) {
     assert.match((await legend(page, 'Network sent')).join(), /lo [\d.]+ .?B\/s/);
     assert.match((await legend(page, 'Disk space')).join(), /\d %/);
     assert.match((await legend(page, 'Memory')).join(), /^last \d\d?(\.\d+)? %$/);
-    assert.match((await legend(page, 'CPU')).join(), /user \d/);
+    assert.match((await legend(page, 'CPU')).join(), /total \d.*user \d/);
     if (viewport === DESKTOP) await checkScreen(page, 'host');
   }, { viewport });
 }
+
+for (const count of [3, 50]) {
+  pageTest(`one failing probe of ${count} shows without a click`, async (page) => {
+    const now = Date.now() / 1000;
+    await node.write(Array.from({ length: count }, (_, index) => Object.entries({
+      up: 1, probe_success: Number(index !== 1), probe_http_status_code: index === 1 ? 503 : 200,
+      probe_ssl_earliest_cert_expiry: now + (index === 1 ? 3 : 80) * 86_400 + 900,
+    }).map(([name, value]) => steady(name, { job: 'sites', instance: `site-${index}` }, value))).flat(), `p${count}`);
+    await page.goto(`?t=p${count}`);
+    assert.deepEqual(await jobs(page), [`sites: 1 of ${count} targets down`]);
+    await page.getByRole('link', { name: 'sites' }).click();
+    await page.getByRole('link', { name: 'down site-1', exact: true }).waitFor();
+    const codes = await legend(page, 'probe_http_status_code');
+    assert.deepEqual(codes, count === 3 ? ['site-1 503', 'site-0 200', 'site-2 200']
+      : ['highest (site-1) 503', 'lowest 200']);
+    assert.match((await legend(page, 'probe_ssl_earliest_cert_expiry')).join(), /site-1\)? 3(\.01)? d$/);
+    await checkScreen(page, `probes ${count}`);
+  });
+}
+
+pageTest('a job that is scraped every 15 minutes is up and has graphs, until it stops', async (page) => {
+  const end = Math.floor(Date.now() / 1000) - 420;
+  const rare = (/** @type {string} */ name, /** @type {string} */ job, rise = 0, ago = 0) => ({
+    labels: { __name__: name, job },
+    samples: samples(121, (minute) => 1 + 60 * minute * rise, { end: end - ago }).filter((_, at) => at % 15 === 0),
+  });
+  await node.write([rare('up', 'slow'), rare('orders_total', 'slow', 7), rare('up', 'stopped', 0, 1800)], 'slow');
+  await page.goto('?t=slow');
+  await page.getByText('1 target up').waitFor();
+  assert.deepEqual(await jobs(page), ['stopped: No longer reports', 'slow: 1 target up']);
+  await page.getByRole('link', { name: 'slow', exact: true }).click();
+  assert.deepEqual([await legend(page, 'orders_total'), await legend(page, 'up')], [['last 7'], ['last 1']]);
+});
+
+pageTest('a new job shows its first sample, and its graphs fill by themselves', async (page) => {
+  const write = (/** @type {number} */ value) => node.write(['up', 'depth'].map((name) => ({
+    labels: { __name__: name, job: 'new' }, samples: samples(1, () => value, { end: Date.now() / 1000 - 0.001 }),
+  })), 'young');
+  await write(1);
+  await page.goto('?t=young');
+  await page.getByRole('link', { name: 'new', exact: true }).click();
+  assert.deepEqual(await legend(page, 'depth'), ['last 1']);
+  await write(900);
+  await tile(page, 'depth').getByRole('listitem').getByText('900').waitFor();
+});
 
 pageTest('a gauge that is named like a histogram has its value', async (page) => {
   const job = 'limiter';
@@ -164,7 +209,7 @@ pageTest('the alert of a rule that names no job asks for one', async (page) => {
 
 pageTest('one click breaks a large job down, the link keeps that, and another opens Explore', async (page) => {
   await page.goto('jobs?match=job="workers"');
-  assert.deepEqual(await legend(page, 'backlog'), ['last 74.5']);
+  assert.deepEqual(await legend(page, 'backlog'), ['highest (worker-149) 149', 'mean 74.5', 'lowest (worker-0) 0']);
   assert.equal(await page.getByRole('group', { name: 'Targets' }).getByRole('link').first().innerText(), 'worker-77');
   await tile(page, 'backlog').getByRole('button', { name: 'instance' }).click();
   await page.getByText('The 8 highest lines').waitFor();

@@ -5,7 +5,7 @@ import { test } from 'node:test';
 import { Comparison } from '../../jobs/comparison.js';
 import { plansOf } from '../../jobs/plans.js';
 
-const PLANS = plansOf(Array.from({ length: 5000 }, (_, index) => ({ name: `m${index}` })), [], '5m', true);
+const PLANS = plansOf(Array.from({ length: 5000 }, (_, index) => ({ name: `m${index}` })), [], '5m', 1);
 
 /** Only `m7` changes. @param {(names: string[]) => number} statusOf */
 function setUp(statusOf) {

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { systemOf } from '../../alerting/model.js';
+import { splitAtLinks, systemOf } from '../../alerting/model.js';
 import { selector } from '../../core/promql.js';
 import { changeOf, CLEAR_CHANGE } from '../../jobs/change.js';
 import { plansOf, withBucketTypes } from '../../jobs/plans.js';
@@ -24,19 +24,19 @@ test('each metric gets the query and the unit of its type, or of its name', () =
     ['g_info', 'gauge', '', 'count(g_info)'],
   ];
   const metrics = [...cases, ['a_bytes_created'], ['ALERTS']].map(([name = '', type]) => ({ name, type }));
-  assert.deepEqual(plansOf(metrics, [], '5m', true).map(({ unit, query }) => [unit, query([])]),
+  assert.deepEqual(plansOf(metrics, [], '5m', 1).map(({ unit, query }) => [unit, query([])]),
     cases.map((row) => row.slice(2)));
 });
 
 test('the names decide the type if the metadata is missing or disagrees', () => {
   const metrics = ['h', 'h_bucket', 'h_count', 'h_sum'].map((name) => ({ name }));
-  const plans = plansOf([{ name: 'g', type: 'counter', types_differ: true }, ...metrics], [], '5m', true);
+  const plans = plansOf([{ name: 'g', type: 'counter', types_differ: true }, ...metrics], [], '5m', 1);
   assert.deepEqual(plans.slice(0, 2).map(({ caption }) => caption), ['Mean', '99th percentile']);
 });
 
 test('a lone _bucket is a histogram only if it has bounds', async () => {
   const lone = [{ name: 'a_bucket' }, { name: 'b_bucket', type: 'gauge', types_differ: true }, { name: 'c_bucket' }];
-  const plans = plansOf(await withBucketTypes(lone, async () => ['c_bucket']), [], '5m', true);
+  const plans = plansOf(await withBucketTypes(lone, async () => ['c_bucket']), [], '5m', 1);
   assert.deepEqual(plans.map(({ query }) => query([])),
     ['avg(a_bucket)', 'avg(b_bucket)', 'histogram_quantile(0.99, sum by (le) (rate(c_bucket[5m])))']);
   const clear = [{ name: 'a_bucket', type: 'counter' }, { name: 'h_bucket' }, { name: 'h_sum' }];
@@ -44,13 +44,20 @@ test('a lone _bucket is a histogram only if it has bounds', async () => {
 });
 
 test('a matcher of names stays out of the queries', () => {
-  const [{ query }] = plansOf([{ name: 'ab' }], [{ name: '__name__', op: '=~', value: 'a.*' }], '5m', true);
+  const [{ query }] = plansOf([{ name: 'ab' }], [{ name: '__name__', op: '=~', value: 'a.*' }], '5m', 1);
   assert.equal(query([]), 'avg(ab)');
 });
 
 test('names that need quotes get them', () => {
-  const [{ query }] = plansOf([{ name: 'a.b' }], [{ name: 'job', op: '=', value: '"' }], '5m', true);
+  const [{ query }] = plansOf([{ name: 'a.b' }], [{ name: 'job', op: '=', value: '"' }], '5m', 1);
   assert.equal(query(['c.d']), 'avg by ("c.d") ({"a.b", job="\\""})');
+});
+
+test('only web addresses become links, without the punctuation behind them', () => {
+  const text = 'See http://a/b?c=1. Or [this](https://w/Go_(game)), <https://s/x|Slack>, javascript:a(), xhttp://n';
+  assert.deepEqual(splitAtLinks(text).filter((_, index) => index % 2),
+    ['http://a/b?c=1', 'https://w/Go_(game)', 'https://s/x']);
+  assert.equal(splitAtLinks(text).join(''), text);
 });
 
 test('an alert is about its pod, or else its target', () => {
@@ -81,7 +88,7 @@ test('steps, beginnings and ends are changes', () => {
 test('a few events are no change, unless they are restarts', () => {
   /** @param {string} name @param {number} events in five minutes */
   const isClear = (name, events, first = -45) => CLEAR_CHANGE
-    <= score((minute) => (minute < 0 ? 0 : events / 300), first, 10, plansOf([{ name }], [], '5m', true)[0].grain);
+    <= score((minute) => (minute < 0 ? 0 : events / 300), first, 10, plansOf([{ name }], [], '5m', 1)[0].grain);
   assert.deepEqual([isClear('rooms_total', 2), isClear('rooms_total', 2, 0)], [false, false]);
   assert.ok(isClear('errors_total', 10) && isClear('pod_restarts_total', 1) && isClear('cpu_seconds_total', 1));
 });

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import {
-  descending, formatDuration, formatNumber, formatValue, shellQuote, toCsv, toSentence,
+  descending, formatDuration, formatNumber, formatRough, formatValue, shellQuote, toCsv, toSentence,
 } from '../../core/format.js';
 import { formatLabels, labelValue, parseMatchers, quote, selector, tokenize, unquote } from '../../core/promql.js';
 import {
@@ -33,6 +33,12 @@ test('no value passes for a round number that it is not', () => {
   assertTexts([0.9996, 0.999, 1].map((value) => formatValue(value, 'ratio')), '99.96 %|99.9 %|100 %');
   assertTexts([0.5002, 60.3, 3600, 3590].map((value) => formatValue(value, 'seconds')),
     '500.2 ms|1.005 min|1 h|59 min 50 s');
+});
+
+test('a rough value has three digits, but no share passes for all', () => {
+  assertTexts([formatRough(100.0004), formatRough(1000.2), formatRough(1023.9, 'bytes'), formatRough(60.3, 'seconds'),
+    formatRough(0.050001, 'ratio'), formatRough(0.9996, 'ratio'), formatRough(1.234e-7)],
+  '100|1,000|1 KiB|1 min|5 %|99.96 %|1.23e-7');
 });
 
 test('NaN sorts last, and leaves the other values in order', () => {
