@@ -242,7 +242,8 @@ fn with_extensions(routes: Router, scrape: &Arc<scrape::Manager>, dispatcher: Op
 
 fn log_start(components: &Components, address: SocketAddr, started_at: Duration) {
     let took_ms = components.clock.monotonic().saturating_sub(started_at).as_millis() as u64;
-    tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
+    let web_ui = external_url::external_url(&components.config, &crate::config::hostname());
+    tracing::info!(web_ui, %address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
     if components.meta.views.current().is_drill() {
         tracing::warn!("this cluster is a drill: it notifies, sends and scrapes nothing until it is promoted");
     }

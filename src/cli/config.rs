@@ -37,6 +37,9 @@ enum Command {
         /// Print the effective settings and where each was set
         #[arg(long)]
         print: bool,
+        /// Do not open the rule files, target lists, certificates and other files that it names
+        #[arg(long)]
+        syntax_only: bool,
     },
     /// Print the chart's values for the Prometheus Operator's objects Prometheus and Alertmanager
     FromOperator {
@@ -52,6 +55,34 @@ fn check_grpc_tls(config: &Config) -> anyhow::Result<()> {
     let (clock, mut registry) = (Arc::new(SystemClock::new()), Registry::default());
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     runtime.wait_for(Tls::open(&config.grpc_tls, clock, &mut registry))?;
+    Ok(())
+}
+
+fn check_named_files(config: &Config) -> anyhow::Result<()> {
+    let invalid = |key: &str, reason: String| config::Error::InvalidSetting { key: key.into(), message: reason };
+    let bucket = &config.bucket;
+    // Opening a local bucket would create its directory.
+    if !bucket.is_empty() && !bucket.starts_with("file://") {
+        Bucket::open(bucket).map_err(|e| invalid("bucket", e.to_string()))?;
+    }
+    let web = WebConfig::open(&config.web_config_file);
+    let web = web.map_err(|e| invalid("web_config_file", e.to_string()))?;
+    for problem in web.status().problems(config) {
+        eprintln!("warning: {} {}", problem.text, problem.kind.action);
+    }
+    check_grpc_tls(config)?;
+    let jobs = Jobs::of(config);
+    let mut lists = jobs.iter().flat_map(|job| &job.file_sd_configs);
+    lists.try_for_each(check_files).map_err(|reason| invalid("file_sd_configs", reason))?;
+    let files = RuleFiles::from_config(config, NodeId(0), Metrics::default()).read();
+    files.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    if !files.errors.is_empty() {
+        let reason = files.errors.join("\n").trim_start_matches("setting rule_files: ").to_owned();
+        return Err(invalid("rule_files", reason).into());
+    }
+    if let Some(file) = config.alertmanager.file() {
+        super::alertmanager::check(file)?;
+    }
     Ok(())
 }
 
@@ -81,35 +112,13 @@ fn chart_values(file: &Path) -> anyhow::Result<String> {
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match args.command {
-        Command::Check { file, print } => {
+        Command::Check { file, print, syntax_only } => {
             let loaded = Config::load(Some(&file), &environment::process_variable, &[])?;
             for warning in &loaded.warnings {
                 eprintln!("warning: {warning}");
             }
-            let invalid =
-                |key: &str, reason: String| config::Error::InvalidSetting { key: key.into(), message: reason };
-            let bucket = &loaded.config.bucket;
-            // Opening a local bucket would create its directory.
-            if !bucket.is_empty() && !bucket.starts_with("file://") {
-                Bucket::open(bucket).map_err(|e| invalid("bucket", e.to_string()))?;
-            }
-            let web = WebConfig::open(&loaded.config.web_config_file);
-            let web = web.map_err(|e| invalid("web_config_file", e.to_string()))?;
-            for problem in web.status().problems(&loaded.config) {
-                eprintln!("warning: {} {}", problem.text, problem.kind.action);
-            }
-            check_grpc_tls(&loaded.config)?;
-            let jobs = Jobs::of(&loaded.config);
-            let mut lists = jobs.iter().flat_map(|job| &job.file_sd_configs);
-            lists.try_for_each(check_files).map_err(|reason| invalid("file_sd_configs", reason))?;
-            let files = RuleFiles::from_config(&loaded.config, NodeId(0), Metrics::default()).read();
-            files.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-            if !files.errors.is_empty() {
-                let reason = files.errors.join("\n").trim_start_matches("setting rule_files: ").to_owned();
-                return Err(invalid("rule_files", reason).into());
-            }
-            if let Some(file) = loaded.config.alertmanager.file() {
-                super::alertmanager::check(file)?;
+            if !syntax_only {
+                check_named_files(&loaded.config)?;
             }
             match print {
                 true => out.write_all(LiveConfig::from(loaded).to_yaml_with_overrides().as_bytes())?,

@@ -190,7 +190,11 @@ fn open(args: &Args) -> anyhow::Result<(Box<dyn Exporter>, Option<PartialFile>)>
     let output = args.output();
     let format = match (args.format, output.and_then(|path| path.extension()?.to_str())) {
         (Some(ExportFormat::Tsdb), _) => {
-            return Ok((export::to_tsdb(output.context("--format tsdb needs --output DIR")?)?, None));
+            let directory = output.context("--format tsdb needs --output DIR")?;
+            if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+                eprintln!("warning: {} is not empty, and an import of it also reads what it has", directory.display());
+            }
+            return Ok((export::to_tsdb(directory)?, None));
         }
         (Some(ExportFormat::Parquet), _) | (None, Some("parquet")) => Format::Parquet,
         (Some(ExportFormat::Csv), _) | (None, Some("csv")) => Format::Csv,

@@ -219,7 +219,8 @@ impl Config {
             let text = std::fs::File::open(path).and_then(crate::yaml::read_text);
             let text = text.map_err(|source| Error::Read { path: path.to_owned(), source })?;
             let parsed = yaml::read(&text, config, variables);
-            let parsed = parsed.map_err(|message| file_error(path, crate::yaml::with_false_space(&text, message)))?;
+            let explain = |message| crate::yaml::with_false_space(&text, message) + syntax::other_kind_of_file(&text);
+            let parsed = parsed.map_err(|message| file_error(path, explain(message)))?;
             (config, warnings, scraping) = (parsed.config, parsed.warnings, Some(parsed.scraping));
             config.resolve_paths(path);
             (rest_of_file, storage) = (Some((path, parsed.overrides, parsed.lines)), parsed.storage);

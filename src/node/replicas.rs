@@ -120,7 +120,10 @@ impl ReplicaManager {
                 (_, Some(members)) => self.start(*group, Bootstrap::Members { replica: *replica, members }).await?,
                 (_, None) => self.start(*group, Bootstrap::Joining { replica: *replica }).await?,
             }
-            tracing::info!(group = group.0, %replica, is_initial_member, "replica started");
+            match is_initial_member {
+                true => tracing::debug!(group = group.0, %replica, "a replica of a new group has started"),
+                false => tracing::info!(group = group.0, %replica, "replica started"),
+            }
         }
         for group in self.host.stored_groups().into_iter().filter(|group| *group != META) {
             let Some(replica) = self.host.stored_replica(group) else { continue };

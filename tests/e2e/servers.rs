@@ -257,7 +257,13 @@ async fn a_server_that_is_away_fails_queries_and_rules_by_name() {
         assert!((400..500).contains(&status) && text.contains("another server"), "{status} {text}");
     }
 
+    assert_eq!(data_of(&eu, "status/tsdb").await["headStats"]["numSeries"], 1);
+    let (_, found) = eu.get("/api/v1/search/metric_names?include_stats=true").await.unwrap();
+    assert!(found.contains(r#""series":1"#), "{found}");
+
     server.program.kill9();
+    let (status, body) = node.api.as_tenant("anonymous|eu").get("/api/v1/labels?partial_response=true").await.unwrap();
+    assert!(status == 200 && body.contains("partial answer: tenant eu") && body.contains("__name__"), "{body}");
     for path in ["query?query=absent(up)", "query?query=sum(up)", "labels", "metadata", "query_exemplars?query=up"] {
         let (status, body) = eu.get(&format!("/api/v1/{path}")).await.unwrap();
         assert!(status == 503 && body.contains("tenant eu cannot be read"), "{path}: {status} {body}");

@@ -5,6 +5,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod cli_pasted;
 mod cli_rules;
 mod deploy;
 // Public, because it includes the public items of the fuzz crate.

@@ -416,7 +416,17 @@ impl<'a> Expandable<'a> {
 /// Catches a URL in place of an address.
 pub(crate) fn validate_addresses(lists: &[StaticConfig]) -> Result<(), String> {
     match lists.iter().flat_map(|list| &list.targets).find(|target| target.contains('/') || target.is_empty()) {
-        Some(target) => Err(format!("static_configs: {:?} is not a valid host:port", without_login(target))),
+        Some(target) => {
+            let advice = http_url(target).map(|url| {
+                let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or(80));
+                format!(": write \"{host}:{port}\", and set scheme and the path (metrics_path) beside static_configs")
+            });
+            Err(format!(
+                "static_configs: {:?} is not a valid host:port{}",
+                without_login(target),
+                advice.unwrap_or_default()
+            ))
+        }
         None => Ok(()),
     }
 }

@@ -83,3 +83,18 @@ pub(super) fn unknown_field_message(field: &str, has_value: bool, known: &[&str]
     }
     if has_suggestion { message } else { format!("{message}, expected one of {}", known.join(", ")) }
 }
+
+/// Advice for a configuration that does not load, if it has a top-level key of another kind of file.
+pub(super) fn other_kind_of_file(text: &str) -> &'static str {
+    let advice = |line: &str| match line.split_once(':')?.0 {
+        "route" | "receivers" => Some(
+            ". This looks like an alertmanager.yml: check it with `metrolith alertmanager check`, and name it in \
+             alertmanager.config_file",
+        ),
+        "groups" => {
+            Some(". This looks like a rule file: check it with `metrolith rules check`, and name it in rule_files")
+        }
+        _ => None,
+    };
+    text.lines().find_map(advice).unwrap_or_default()
+}

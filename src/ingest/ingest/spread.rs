@@ -106,8 +106,10 @@ impl SpreadPlanner {
 
     async fn begin_epoch(&self, state: &State, Change { widths, grown }: Change, rng: &impl Rng) {
         let admin = ClusterAdmin { meta: &self.meta, local_replica: Box::new(|_| None), rng };
+        let width = widths.as_ref().zip(grown.as_ref()).and_then(|(widths, tenant)| widths.get(tenant).copied());
+        let shards = width.unwrap_or(state.shard_map.shards);
         match (admin.set_widths(state, widths, grown.is_some()).await, grown) {
-            (Ok(()), Some(tenant)) => tracing::info!(%tenant, "began an epoch to give a tenant more shards"),
+            (Ok(()), Some(tenant)) => tracing::info!(%tenant, shards, "began an epoch to give a tenant more shards"),
             (Ok(()), None) => tracing::info!("began an epoch to move tenants between shards"),
             // Another node was first.
             (Err(_), _) if self.meta.views.current().shard_map != state.shard_map => {}

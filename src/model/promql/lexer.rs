@@ -103,6 +103,20 @@ impl<'a> Lexer<'a> {
         RawParseError::new(Span::new(self.start, self.text.len()), message)
     }
 
+    /// Prometheus' message for the character `c`, with advice if it is one that comes with pasted text.
+    fn unexpected(&self, what: &str, c: char) -> RawParseError {
+        let advice = match c {
+            '$' if self.peek().is_some_and(|next| is_alpha(next) || next == '{') => {
+                ": replace Grafana's variables with values, such as $__rate_interval with 5m"
+            }
+            '“' | '”' | '„' | '‘' | '’' | '«' | '»' => ": use straight quotes (\")",
+            '–' | '—' | '−' => ": use a plain minus (-)",
+            '\u{a0}' | '\u{202f}' | '\u{200b}' => ": use a plain space",
+            _ => "",
+        };
+        self.error(format!("unexpected {what}: {}{advice}", quoted_char(Some(c))))
+    }
+
     /// An error that starts just after the current token.
     fn error_after_token(&mut self, message: String) -> RawParseError {
         self.start = self.pos;
@@ -146,7 +160,7 @@ impl<'a> Lexer<'a> {
             _ if is_alpha(c) || c == ':' => {
                 return if self.in_brackets { self.in_bracket_word(c) } else { self.word() };
             }
-            _ => return Err(self.error(format!("unexpected character: {}", quoted_char(Some(c))))),
+            _ => return Err(self.unexpected("character", c)),
         })
     }
 
@@ -225,8 +239,7 @@ impl<'a> Lexer<'a> {
             '.' if self.peek().is_some_and(|c| c.is_ascii_digit()) => return self.number_or_duration(),
             _ => {
                 let function = if is_alpha(c) { self.duration_function() } else { None };
-                let message = || format!("unexpected character in duration expression: {}", quoted_char(Some(c)));
-                return function.ok_or_else(|| self.error(message()));
+                return function.ok_or_else(|| self.unexpected("character in duration expression", c));
             }
         })
     }
@@ -282,7 +295,7 @@ impl<'a> Lexer<'a> {
                 }
                 TokenKind::Identifier
             }
-            _ => return Err(self.error(format!("unexpected character inside braces: {}", quoted_char(Some(c))))),
+            _ => return Err(self.unexpected("character inside braces", c)),
         })
     }
 

@@ -23,14 +23,22 @@ pub struct ParsedValue {
 
 /// Parses a sequence; `None` is a missing point.
 pub fn parse_values(text: &str) -> Result<Vec<Option<ParsedValue>>, String> {
+    parse_first_values(text, usize::MAX)
+}
+
+/// Checks a whole sequence, but expands only its first `count` values.
+#[doc(hidden)]
+pub fn parse_first_values(text: &str, count: usize) -> Result<Vec<Option<ParsedValue>>, String> {
     let mut out = Vec::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
+        let room = count.min(VALUES_LIMIT + 1) - out.len();
         rest = if rest.starts_with("{{") {
-            parse_histogram_item(rest, &mut out)?
+            parse_histogram_item(rest, room, &mut out)?
         } else {
-            parse_float_item(rest, &mut out)?
+            parse_float_item(rest, room, &mut out)?
         };
+        out.truncate(count);
         if out.len() > VALUES_LIMIT {
             return Err("too many values".into());
         }
@@ -52,9 +60,9 @@ fn number(text: &str) -> Result<f64, String> {
     text.parse().map_err(|_| format!("invalid number {text:?}"))
 }
 
-fn repeat_count(text: &str) -> Result<usize, String> {
-    let n: usize = text.parse().map_err(|_| format!("invalid repetition {text:?}"))?;
-    if n > VALUES_LIMIT { Err("too many values".into()) } else { Ok(n) }
+/// At most `room`.
+fn repeat_count(text: &str, room: usize) -> Result<usize, String> {
+    text.parse().map(|n: usize| n.min(room)).map_err(|_| format!("invalid repetition {text:?}"))
 }
 
 /// Offset of the increment's sign, skipping a leading sign and exponent signs.
@@ -63,12 +71,12 @@ fn increment_offset(text: &str) -> Option<usize> {
     (1..bytes.len()).find(|i| matches!(bytes[*i], b'+' | b'-') && !matches!(bytes[i - 1], b'e' | b'E'))
 }
 
-fn parse_float_item<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
+fn parse_float_item<'a>(text: &'a str, room: usize, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
     let end = text.find(char::is_whitespace).unwrap_or(text.len());
     let (item, rest) = text.split_at(end);
     let float = |v: f64| Some(ParsedValue { point: Point::Float(v), has_hint: false });
     let (base, count) = match item.split_once('x') {
-        Some((base, count)) => (base, Some(repeat_count(count)?)),
+        Some((base, count)) => (base, Some(repeat_count(count, room)?)),
         None => (item, None),
     };
     if base == "_" {
@@ -92,7 +100,7 @@ fn parse_float_item<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Re
     Ok(rest)
 }
 
-fn parse_histogram_item<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
+fn parse_histogram_item<'a>(text: &'a str, room: usize, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
     let (mut current, mut has_hint, rest) = histogram(text)?;
     let mut push = |h: &Histogram, has_hint: bool| {
         out.push(Some(ParsedValue { point: Point::Histogram(Arc::new(h.clone())), has_hint }));
@@ -100,7 +108,7 @@ fn parse_histogram_item<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -
     let end = |rest: &str| rest.find(char::is_whitespace).unwrap_or(rest.len());
     if let Some(count) = rest.strip_prefix('x') {
         let (count, rest) = count.split_at(end(count));
-        (0..=repeat_count(count)?).for_each(|_| push(&current, has_hint));
+        (0..=repeat_count(count, room)?).for_each(|_| push(&current, has_hint));
         return Ok(rest);
     }
     let Some(sign) = rest.chars().next().filter(|c| matches!(c, '+' | '-')) else {
@@ -115,7 +123,7 @@ fn parse_histogram_item<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -
     }
     has_hint = increment_has_hint;
     push(&current, has_hint);
-    for _ in 0..repeat_count(count)? {
+    for _ in 0..repeat_count(count, room)? {
         let combined =
             if sign == '+' { histogram::add(&current, &increment) } else { histogram::sub(&current, &increment) };
         current = combined.map_err(|_| "incompatible histograms")?.histogram;
@@ -193,7 +201,7 @@ pub fn parse_starts(text: &str) -> Result<Vec<Option<i64>>, String> {
     let mut out = Vec::new();
     for item in text.split_whitespace() {
         let (base, count) = match item.rsplit_once('x') {
-            Some((base, count)) => (base, Some(repeat_count(count)?)),
+            Some((base, count)) => (base, Some(repeat_count(count, VALUES_LIMIT + 1)?)),
             None => (item, None),
         };
         // `_xN` is N gaps; a value is followed by N more.

@@ -16,9 +16,11 @@ pub struct Reader {
     pub filter: Option<Arc<LabelFilter>>,
     /// Whether it is another server, for which no further one is asked.
     pub is_server: bool,
+    /// Whether its look-ups leave out a remote tenant that cannot be read, with a warning.
+    pub skips_servers: bool,
 }
 
 impl Reader {
     /// Sees every series of a tenant.
-    pub const UNRESTRICTED: Self = Self { name: None, filter: None, is_server: false };
+    pub const UNRESTRICTED: Self = Self { name: None, filter: None, is_server: false, skips_servers: false };
 }

@@ -173,7 +173,8 @@ impl Log {
     /// Removes entries after `last`; ordered before later appends, durable with them.
     pub(crate) fn truncate_after(&self, group: &Arc<GroupLog>, last: Option<LogId>) -> io::Result<()> {
         let slots = group.state.lock().truncate_after(last.as_ref());
-        if !slots.is_empty() {
+        // The founders of a group each write its members and an empty entry, of which the leader's prevail.
+        if !slots.is_empty() && next_index(last.as_ref()) + slots.len() as u64 > 2 {
             let hint = "they were never acknowledged, unless another member runs on an old copy (docs/backup.md)";
             tracing::warn!(
                 group = group.id.name(),

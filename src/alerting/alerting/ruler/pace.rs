@@ -1,4 +1,5 @@
 //! Decides whether a rule group that is behind evaluates the slots that it missed, or skips to the newest.
+//! It catches up if that takes at most one interval or 5 s, and gets more time after a long wait for senders.
 //!
 //! *Invariants:* the decision depends only on measured durations; no clock is read.
 //!

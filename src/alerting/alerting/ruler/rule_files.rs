@@ -166,6 +166,9 @@ impl RuleFiles {
     }
 
     fn read_file(&self, path: &Path, contents: &mut FileContents) -> Result<(), String> {
+        if path.is_dir() {
+            return Err(format!("it is a directory: name its files, as in {}", path.join("*.yml").display()));
+        }
         let text = File::open(path).and_then(read_text).map_err(|e| e.to_string())?;
         let options = FileOptions { allows_extensions: true, parse: self.parse, ..FileOptions::default() };
         let (file, path, mut groups) = (read(&text, options)?, path.display(), Vec::new());

@@ -59,7 +59,10 @@ pub(super) fn named_tenant(headers: &HeaderMap, extensions: &Extensions) -> Resu
             return Err(invalid_tenant("a pattern only serves queries and look-ups: name the tenant"));
         }
         for name in header.to_str().map_err(|_| invalid_tenant("not valid ASCII"))?.split(',') {
-            let id = TenantId::one_or_union(name.trim()).map_err(invalid_tenant)?;
+            let id = TenantId::one_or_union(name.trim()).map_err(|e| match name.contains(['+', '[', '~']) {
+                true => invalid_tenant(format!("{e}. A pattern begins with ~, and is the whole header")),
+                false => invalid_tenant(e),
+            })?;
             if let Some(other) = tenant.replace(id.clone()).filter(|other| *other != id) {
                 return Err(invalid_tenant(format!(
                     "two tenants are named, {other} and {id}. A proxy in front must replace the client's header, not \

@@ -126,7 +126,7 @@ pub(super) async fn as_reader(State(app): State<App>, request: Request, next: Ne
         )
     });
     let (name, filter) = (origin.or_else(|| caller.clone()), filter.transpose().map_err(invalid)?.map(Arc::new));
-    let reader = Reader { name, filter, is_server: parts.headers.contains_key(SERVER_HEADER) };
+    let reader = Reader { name, filter, is_server: parts.headers.contains_key(SERVER_HEADER), skips_servers: false };
     parts.extensions.insert(reader);
     let response = next.run(Request::from_parts(parts, body));
     Ok(match caller {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::model::Labels;
 use crate::promql::parse_metric;
-use crate::promql::series_values::{ParsedValue, parse_values};
+use crate::promql::series_values::{ParsedValue, parse_first_values};
 use crate::yaml::{self, YamlDecoder, YamlNode};
 
 const DEFAULT_INTERVAL_MS: i64 = 60_000;
@@ -175,8 +175,11 @@ pub(super) fn parse_labels(text: &str) -> Result<Labels, String> {
     }
 }
 
-/// Parses an input series into its labels and one optional sample per interval.
-pub(super) fn parse_series((labels, values): &(String, String)) -> Result<(Labels, Vec<Option<ParsedValue>>), String> {
+/// Parses an input series into its labels and one optional sample for each of the first `count` intervals.
+pub(super) fn parse_series(
+    (labels, values): &(String, String),
+    count: usize,
+) -> Result<(Labels, Vec<Option<ParsedValue>>), String> {
     let series = parse_labels(labels).map_err(|e| format!("input series {labels:?}: {e}"))?;
-    Ok((series, parse_values(values).map_err(|e| format!("values of {labels}: {e}"))?))
+    Ok((series, parse_first_values(values, count).map_err(|e| format!("values of {labels}: {e}"))?))
 }

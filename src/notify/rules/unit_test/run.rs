@@ -98,12 +98,14 @@ fn prepare<'a>(
 impl TestRun<'_> {
     fn all(&mut self, file: &TestFile, rules: &mut [RuleUnderTest]) -> Vec<String> {
         let test = self.test;
-        let series = match test.series.iter().map(parse_series).collect::<Result<Vec<_>, _>>() {
+        let times = test.alerts.iter().map(|case| case.at_ms).chain(test.queries.iter().map(|case| case.at_ms));
+        let (end, mut loaded_points, mut failures) = (times.max().unwrap_or(0), 0, Vec::new());
+        let count = usize::try_from(end / test.interval_ms.max(1)).unwrap_or(0).saturating_add(1);
+        // As in promtool, the last entry of a series replaces the earlier ones.
+        let series: BTreeMap<_, _> = match test.series.iter().map(|series| parse_series(series, count)).collect() {
             Ok(series) => series,
             Err(reason) => return vec![reason],
         };
-        let times = test.alerts.iter().map(|case| case.at_ms).chain(test.queries.iter().map(|case| case.at_ms));
-        let (end, mut loaded_points, mut failures) = (times.max().unwrap_or(0), 0, Vec::new());
         for elapsed_ms in (0..=end).step_by(usize::try_from(file.interval_ms).unwrap_or(usize::MAX)) {
             while loaded_points as i64 * test.interval_ms <= elapsed_ms {
                 let t = test.start_ms + loaded_points as i64 * test.interval_ms;

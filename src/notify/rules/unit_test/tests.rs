@@ -74,3 +74,11 @@ fn template_queries_ignore_the_query_offset() {
                 - {eval_time: 2m, alertname: A, exp_alerts: [{exp_annotations: {at: '120'}}]}";
     assert_eq!(verdict(test, false, |_| Some(rules.to_owned())), Ok(()));
 }
+
+#[test]
+fn a_series_may_be_listed_twice_and_last_for_ever() {
+    let test = "tests:\n- input_series: [{series: a, values: 3x9}, {series: a, values: '0+1x4000000000 {{count:1}}x9999999'}]\n  \
+                promql_expr_test: [{expr: a, eval_time: 5m, exp_samples: [{labels: a, value: 5}]}]";
+    assert_eq!(verdict(test, false, |_| None), Ok(()));
+    assert!(verdict(&test.replace("x9999999", "x?"), false, |_| None).unwrap_err().contains("invalid repetition"));
+}

@@ -5,8 +5,7 @@
 //! 2. If raw samples were missing, find the border of each selector, once for all steps.
 //! 3. Evaluate it again with estimates for the expired samples, and add the warning.
 //!
-//! *Invariants:* other nodes evaluate only exact queries, so their releases do not matter. The warning follows from the
-//! plan, and is the same whichever steps were cached.
+//! *Invariants:* the warning follows from the plan, and is the same whichever steps were cached.
 //!
 //! *Not here:* the estimates (`promql::exec::estimate`), comparing rollups with raw blocks (`storage::expired`).
 

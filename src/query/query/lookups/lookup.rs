@@ -300,7 +300,12 @@ impl Querier {
         Ok(found.into_inner().into_sorted().into_iter().collect())
     }
 
-    fn search_of<'a>(&'a self, branch: &'a Branch, range: TimeRange, budget: &'a QueryBudget) -> RemoteSearch<'a> {
+    pub(in crate::query) fn search_of<'a>(
+        &'a self,
+        branch: &'a Branch,
+        range: TimeRange,
+        budget: &'a QueryBudget,
+    ) -> RemoteSearch<'a> {
         RemoteSearch { querier: self, tenant: &branch.tenant, matchers: &branch.matchers, range, budget }
     }
 

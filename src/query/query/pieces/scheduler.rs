@@ -1,4 +1,5 @@
 //! Runs the work of a divided query over all shards: some on this node, and meanwhile the others on peers.
+//! A share that takes twice the median, and at least 3 s longer, is also started on an idle node.
 //!
 //! *Invariants:* each shard enters the results once. The share of a failed node moves to other replicas, and at last to
 //! this node, so a user sees only the query's own errors and those of this node.

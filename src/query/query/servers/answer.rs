@@ -330,7 +330,7 @@ mod tests {
             tail in prop::collection::vec(any::<u8>(), 0..3),
         ) {
             let chunks = chunks.into_iter().map(|(r#type, min_time_ms, max_time_ms, data)| {
-                wire::Chunk { min_time_ms, max_time_ms, r#type, data: [vec![0], data].concat().into() }
+                wire::Chunk { min_time_ms, max_time_ms, r#type, data: [vec![0], data].concat() }
             });
             let series = wire::ChunkedSeries { labels: Vec::new(), chunks: chunks.collect() };
             let message = wire::ChunkedReadResponse { chunked_series: vec![series], query_index: 0 };

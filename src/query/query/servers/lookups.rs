@@ -16,7 +16,7 @@ use super::description::{Description, selector_text};
 use super::push_down::{JsonFloat, JsonLabels};
 use super::replicas::KnownServer;
 use super::server::{Form, seconds};
-use crate::error::Error;
+use crate::error::{Error, Kind};
 use crate::http_client::Request;
 use crate::model::labels::is_legacy_metric_name;
 use crate::model::matcher::all_match;
@@ -66,12 +66,18 @@ struct JsonExemplar {
 }
 
 impl<'a> RemoteSearch<'a> {
-    async fn ask<T>(
+    async fn ask<T: Default>(
         self,
         question: impl Fn(Search<'a>) -> BoxFuture<'a, Result<T, Error>> + Send + Sync + 'a,
     ) -> Result<T, Error> {
         let question = move |known, description| question(Search { wanted: self, known, description });
-        self.querier.ask_replicas(self.tenant, self.budget, &question).await
+        match self.querier.ask_replicas(self.tenant, self.budget, &question).await {
+            Err(e) if e.kind == Kind::Unavailable && self.budget.reader.skips_servers => {
+                self.budget.warn(format!("partial answer: {e}"));
+                Ok(T::default())
+            }
+            found => found,
+        }
     }
 
     /// At least `limit` series, if there are so many.

@@ -148,7 +148,8 @@ impl Querier {
             return Err(Error::new(Kind::Invalid, message));
         }
         if self.shards.has_data(&self.meta.current(), tenant) {
-            let message = format!("tenant {tenant} has data in this cluster: give its entries in remote_read another");
+            let message =
+                format!("tenant {tenant} has data in this cluster: give the server another tenant in remote_read");
             return Err(Error::new(Kind::Invalid, message));
         }
         Ok(())

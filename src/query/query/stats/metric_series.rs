@@ -7,6 +7,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 
 use crate::block::{self, OpenBlock, SeriesRow};
@@ -86,29 +87,38 @@ impl Querier {
         let Some(range) = budget.visible(range).filter(|_| !names.is_empty()) else { return Ok(found) };
         let positions: HashMap<&str, usize> = names.iter().copied().zip(0..).collect();
         let (mut seen, mut charges) = (HashSet::new(), BatchedCharge::new(budget));
-        let mut add = |name: &str, hash: u64, last_ms: i64| {
+        let mut add = |name: &str, hash: u64, last_ms: Option<i64>| {
             let Some(metric) = positions.get(name).map(|at| &mut found[*at]) else { return budget.check() };
             let is_new = seen.insert(hash);
             metric.series += u64::from(is_new);
-            metric.newest_ms = metric.newest_ms.max(Some(last_ms));
+            metric.newest_ms = metric.newest_ms.max(last_ms);
             charges.charge(if is_new { SERIES_HASH_BYTES } else { 0 })
         };
         let (local, by_name) = (self.barrier().await.sequential(), cancellable(name_matcher(names).as_slice(), budget));
-        for Branch { ref tenant, mut matchers, .. } in branches(tenant, distinct_selectors(selectors, budget), budget) {
+        for branch in branches(tenant, distinct_selectors(selectors, budget), budget) {
+            if self.config.is_remote(&branch.tenant) {
+                // A server lists no times. The names would make too long a request.
+                for labels in self.search_of(&branch, range, budget).series(usize::MAX).boxed().await? {
+                    add(labels.metric(), series_hash(branch.tenant.as_str(), labels.canonical()), None)?;
+                }
+                continue;
+            }
+            let Branch { ref tenant, mut matchers, .. } = branch;
             matchers.extend(by_name.iter().cloned());
             let reduction = Some(Reduction::Outlines(METRIC_NAME));
             let query = HeadQuery { tenant, kind: HeadPartKind::Samples, reduction, matchers: &matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
                 head.outlines(matchers, range, METRIC_NAME, |Outline { hash, value, spans }| {
-                    add(value, hash, spans.iter().map(|span| span.range.end).fold(i64::MIN, i64::max))
+                    add(value, hash, spans.iter().map(|span| span.range.end).max())
                 })
             };
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
             let (add, matchers) = (&Mutex::new(&mut add), &matchers);
             let read = |block: OpenBlock| async move {
-                let mut each =
-                    |s: SeriesRow| (**add.lock())(s.labels.metric(), s.hash, s.span.end).map_err(block::Error::Refused);
+                let mut each = |s: SeriesRow| {
+                    (**add.lock())(s.labels.metric(), s.hash, Some(s.span.end)).map_err(block::Error::Refused)
+                };
                 block.for_each_series(matchers, range, &mut each).await
             };
             self.blocks.read_each(&self.blocks_with_series(query, blocks, budget), Files::Labels, read).await?;

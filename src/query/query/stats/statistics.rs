@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashSet};
 
 use foldhash::fast::FixedState;
+use futures::FutureExt;
 use hashbrown::HashMap;
 use hashbrown::hash_map::EntryRef;
 
@@ -15,13 +16,17 @@ use super::metric_series::SERIES_HASH_BYTES;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader, Reduction};
 use crate::meta::shard_of_group;
-use crate::model::{METRIC_NAME, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange};
+use crate::model::time::HOUR_MS;
+use crate::model::{Labels, METRIC_NAME, Matcher, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange};
 use crate::query::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use crate::query::querier::Querier;
 use crate::query::remote::wire::HeadQuery;
 use crate::query::storage::federated::Branch;
 use crate::query::storage::heads::LocalShards;
 use crate::query::storage::rollups::TableBlocks;
+
+/// The series of another server count if they have a sample this recent, which its head always holds.
+const REMOTE_HEAD_MS: i64 = HOUR_MS;
 
 /// A name and its count.
 pub type NamedCount = (String, u64);
@@ -57,6 +62,14 @@ pub struct LabelCounts {
 }
 
 impl LabelCounts {
+    /// The list is charged already, and is larger than its counts.
+    fn add_listed(&mut self, series: &[Labels]) {
+        self.series += series.len() as u64;
+        for (name, value) in series.iter().flat_map(Labels::iter) {
+            *self.names.entry_ref(name).or_default().entry_ref(value).or_default() += 1;
+        }
+    }
+
     /// Adds the counts of one head. `seen` has the hashes of the series counted so far, if heads can share series.
     fn add(
         &mut self,
@@ -135,14 +148,19 @@ impl Querier {
         let (local, mut by_tenant) = (self.barrier().await.sequential(), LabelValueCounts::default());
         let (mut counts, mut seen) = (LabelCounts::default(), self.spans_epochs(&local).then(HashSet::new));
         let reduction = seen.is_none().then_some(Reduction::PairCounts);
-        for Branch { tenant, matchers, .. } in &Branch::all_of(tenant, matchers, budget) {
+        for branch @ Branch { tenant, matchers, .. } in &Branch::all_of(tenant, matchers, budget) {
             let (query, before) =
                 (HeadQuery { matchers, reduction, ..HeadQuery::all(tenant, HeadPartKind::Counts) }, counts.series);
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| match visit(head, tenant) {
                 true => counts.add(head, matchers, seen.as_mut(), budget),
                 false => Ok(()),
             };
-            self.read_heads(&local, query, budget, read_head).await?.into_iter().try_for_each(|h| h.found)?;
+            if self.config.is_remote(tenant) {
+                let recent = TimeRange::new(budget.now_ms() - REMOTE_HEAD_MS, i64::MAX);
+                counts.add_listed(&self.search_of(branch, recent, budget).series(usize::MAX).boxed().await?);
+            } else {
+                self.read_heads(&local, query, budget, read_head).await?.into_iter().try_for_each(|h| h.found)?;
+            }
             if counts.series > before {
                 *by_tenant.entry_ref(tenant.as_str()).or_default() += counts.series - before;
             }

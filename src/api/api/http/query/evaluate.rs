@@ -149,7 +149,7 @@ fn apply_resolution(app: &App, params: &Params, request: &mut QueryRequest) -> R
 }
 
 /// Whether a boolean parameter is true.
-fn is_set(params: &Params, name: &str) -> bool {
+pub(super) fn is_set(params: &Params, name: &str) -> bool {
     matches!(params.get(name), Some("1" | "true"))
 }
 

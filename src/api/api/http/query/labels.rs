@@ -15,6 +15,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
 use super::evaluate::TRUNCATED;
+use super::evaluate::is_set;
 use crate::api::http::app::App;
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody, JsonList};
 use crate::api::http::params::Params;
@@ -25,6 +26,7 @@ use crate::api::http::tenant::Tenants;
 use crate::model::labels::quote_bytes;
 use crate::model::{Labels, Matcher, MetadataRow, TenantId, TimeRange};
 use crate::query::json::push_labels;
+use crate::query::reader::Reader;
 use crate::query::{ActiveQuery, JobOutput, Querier, QueryJob, QueryKind};
 
 /// `GET|POST /api/v1/series`.
@@ -48,6 +50,7 @@ pub(super) async fn series(
     // One more than the limit shows whether the list is truncated.
     let wanted = (range, max_listed.saturating_add(1));
     let job = job(tenant, QueryKind::Series, &params);
+    let reader = with_partial_response(reader, &params);
     let found = app.queries.look_up_list(&reader, (job, ""), move |querier, active| {
         Box::pin(async move {
             let series = querier.first_series(&active.job.tenant, &selectors, wanted, &active.budget).await?;
@@ -68,6 +71,7 @@ pub(super) async fn names(
 ) -> Result<Response, ApiError> {
     let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
     let job = job(tenant, QueryKind::Labels, &params);
+    let reader = with_partial_response(reader, &params);
     let found = app.queries.look_up_list(&reader, (job, ""), move |querier, active| {
         async move { querier.label_names(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
@@ -88,10 +92,15 @@ pub(super) async fn values(
     }
     let label = name.clone();
     let job = job(tenant, QueryKind::Labels, &params);
+    let reader = with_partial_response(reader, &params);
     let found = app.queries.look_up_list(&reader, (job, &label), move |querier, active| {
         async move { querier.label_values(&active.job.tenant, &name, &selectors, range, &active.budget).await }.boxed()
     });
     Ok(list_response(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
+}
+
+fn with_partial_response(reader: Reader, params: &Params) -> Reader {
+    Reader { skips_servers: is_set(params, "partial_response"), ..reader }
 }
 
 /// Extracts the label name from the path.

@@ -207,7 +207,8 @@ struct Change {
 impl Change {
     fn after_search(&self, found: &Value) -> Result<Vec<Call>, Attempt> {
         let Some(issue) = list(found, "issues")?.first() else {
-            let create = || call(Method::POST, &self.issues_url, self.created.clone());
+            let confirm = |created: &Value| created.get("key").map(|_| Vec::new()).ok_or_else(|| unexpected("key"));
+            let create = || call(Method::POST, &self.issues_url, self.created.clone()).then(confirm);
             return Ok(self.is_firing.then(create).into_iter().collect());
         };
         let key = issue["key"].as_str().ok_or_else(|| unexpected("key"))?;
