@@ -138,3 +138,20 @@ async fn an_ha_pair_is_elected_once_for_all_its_tenants() {
     assert_eq!(histories.len(), 1, "{histories:?}");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rate_limit_names_its_tenant_and_spares_the_others() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
+    let config = json!({"overrides": {"team-1": {"ingestion_rate": 1, "ingestion_burst_size": 1}}});
+    let node = start(dir.path(), config, json!({})).await;
+    let mut refusals = Vec::new();
+    for end in [now - 1000, now] {
+        let samples = Vec::from_iter((end - 999..=end).map(|t| (t, 1.0)));
+        let rows = ["team-1", "team-2"].map(|to| series(&[("__name__", "m"), ("namespace", to)], &samples));
+        refusals.extend(Some(node.write_as("fleet", rows.into()).await).filter(|reply| reply.status != 204));
+    }
+    assert!(refusals.last().is_some_and(|reply| reply.body.contains("in tenant team-1: ")), "{refusals:?}");
+    let stored = node.data_as(Some("team-2"), "query", &[("query", "count_over_time(m[1h])")]).await;
+    assert_eq!(stored["result"][0]["value"][1], "2000");
+    node.stop().await;
+}

@@ -24,7 +24,7 @@ async fn wait_for_epoch(node: &TestNode, epoch: u64) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(120), moved).await.expect("the epoch replaces the earlier ones");
+    tokio::time::timeout(Duration::from_secs(120), moved).await.unwrap();
 }
 
 /// Checks that each series has two samples, in heads and in blocks. Returns the blocks that `epoch` has of each tenant.

@@ -160,6 +160,8 @@ async fn external_labels_work_in_matchers_groups_and_look_ups() {
     let row = |n: usize| -> Row<'_> {
         let mut labels = vec![("__name__", "m".to_owned()), ("n", n.to_string())];
         labels.extend(n.is_multiple_of(4).then(|| ("region", "own".to_owned())));
+        labels.extend(n.is_multiple_of(7).then(|| ("prometheus_replica", "own".to_owned())));
+        labels.sort();
         (labels, (0..40).map(|i| (data::START + i * 45_000, (i * i + n as i64) as f64)).collect())
     };
     let Some(mut world) = World::start(dir.path(), &Vec::from_iter((0..60).map(row))).await else { return };

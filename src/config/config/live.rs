@@ -194,6 +194,13 @@ impl LiveConfig {
         self.0.current.load().loaded.config.scraping.remote_read.secondaries.contains_key(tenant)
     }
 
+    /// Whether a query of the tenant, which may be a union, may ask another server.
+    #[doc(hidden)]
+    pub fn reads_servers(&self, tenant: &TenantId) -> bool {
+        let has_entries = self.0.current.load().loaded.config.scraping.remote_read.entries().next().is_some();
+        has_entries && tenant.members().iter().any(|member| self.is_remote(member) || self.has_secondaries(member))
+    }
+
     #[doc(hidden)]
     pub fn remote_tenants(&self) -> Vec<TenantId> {
         self.reloaded().config.scraping.remote_read.replicas.keys().cloned().collect()

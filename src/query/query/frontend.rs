@@ -159,6 +159,8 @@ pub struct Queries {
     pub(super) permits: Permits,
     /// Separate permits for fragments of other nodes' queries.
     pub(super) fragment_permits: Permits,
+    /// For the jobs that may wait for other servers.
+    pub(super) server_permits: Permits,
     pub(super) node_budget: Arc<NodeBudget>,
     pub(super) helpers: Arc<Helpers>,
     pub(super) small: Arc<SmallJobs>,
@@ -204,8 +206,8 @@ impl Queries {
         metrics: Metrics,
     ) -> Self {
         // The fragment queue is unbounded: the requesting nodes already limit their own concurrency.
-        let [permits, fragment_permits] =
-            [options.queue, usize::MAX].map(|queue| Permits::new(options.concurrency, queue));
+        let [permits, fragment_permits, server_permits] =
+            [options.queue, usize::MAX, options.queue].map(|queue| Permits::new(options.concurrency, queue));
         let helpers = Helpers::new(options.threads.saturating_sub(1));
         querier.blocks.helpers.get_or_init(|| Arc::clone(&helpers));
         let active = ActiveQueries::new(clock.now_ms());
@@ -218,6 +220,7 @@ impl Queries {
             options,
             permits,
             fragment_permits,
+            server_permits,
             node_budget,
             helpers,
             active,

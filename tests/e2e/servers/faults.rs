@@ -15,8 +15,8 @@ use prost::Message;
 use serde_json::{Value, json};
 
 use super::{read_url, start_node, start_prometheus, write};
-use crate::support::now_ms;
 use crate::support::writer::Row;
+use crate::support::{now_ms, until};
 
 const FRAMES: &str = "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse";
 
@@ -30,7 +30,7 @@ async fn serve(router: axum::Router) -> String {
 /// A frame with one chunk of `up`.
 fn frame(data: Vec<u8>) -> Vec<u8> {
     let labels = vec![Label { name: "__name__".into(), value: "up".into() }];
-    let chunks = vec![Chunk { min_time_ms: 0, max_time_ms: i64::MAX, r#type: 1, data: data.into() }];
+    let chunks = vec![Chunk { min_time_ms: 0, max_time_ms: i64::MAX, r#type: 1, data }];
     let message = ChunkedReadResponse { chunked_series: vec![ChunkedSeries { labels, chunks }], query_index: 0 };
     let (message, mut out) = (message.encode_to_vec(), Vec::new());
     prost::encoding::encode_varint(message.len() as u64, &mut out);
@@ -95,7 +95,7 @@ async fn a_bad_answer_is_an_error_that_names_the_server() {
 #[derive(Default)]
 struct Relay {
     target: String,
-    /// Before each request but those for the status.
+    /// Requests for the status are neither delayed nor counted.
     delay: Duration,
     requests: AtomicUsize,
     bytes: AtomicUsize,
@@ -110,8 +110,10 @@ impl Relay {
 
 async fn relay(State(relay): State<Arc<Relay>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
-    relay.requests.fetch_add(1, Ordering::Relaxed);
-    tokio::time::sleep(if head.uri.path().contains("/status/") { Duration::ZERO } else { relay.delay }).await;
+    if !head.uri.path().contains("/status/") {
+        relay.requests.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(relay.delay).await;
+    }
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     let request = client.request(head.method, format!("{}{}", relay.target, head.uri)).headers(head.headers);
     let response = request.body(to_bytes(body, usize::MAX).await.unwrap()).send().await.unwrap();
@@ -144,8 +146,7 @@ async fn a_sum_takes_one_request_and_few_bytes() {
         let total: f64 = found.unwrap()[0]["values"][0][1].as_str().unwrap().parse().unwrap();
         assert_eq!(total.round(), 3_333_000.0);
     }
-    // Two of them find out what the server is.
-    assert_eq!(pushed.requests.load(Ordering::Relaxed), 3);
+    assert_eq!(pushed.requests.load(Ordering::Relaxed), 1);
     assert!(100 * pushed.bytes.load(Ordering::Relaxed) < read.bytes.load(Ordering::Relaxed));
 }
 
@@ -176,4 +177,38 @@ async fn a_frozen_replica_is_given_up_and_a_busy_one_is_not() {
     assert_eq!(counts, ["3"; 3]);
     assert!(matches!(&failure, Ok((503, body)) if body.contains("has answered no request")), "{failure:?}");
     assert_eq!(spare.requests.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_has_restarted_does_not_show_its_gap() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
+    let Some(steady) = start_prometheus(dir.path(), "steady", &json!({})).await else { return };
+    write(&steady.api, "", &counters(3, now)).await;
+    let restarted = start_prometheus(dir.path(), "restarted", &json!({})).await.unwrap();
+    let entries = [&restarted, &steady].map(|server| json!({"tenant": "eu", "url": read_url(&server.api)}));
+    let node = start_node(dir.path(), &json!({"remote_read": entries})).await;
+    assert_eq!(node.api.as_tenant("eu").instant("count(requests_total)", now).await.unwrap()[0]["value"][1], "3");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queries_that_wait_for_a_server_keep_no_local_tenant_waiting() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
+    let Some(server) = start_prometheus(dir.path(), "a", &json!({})).await else { return };
+    let (busy, url) = Relay { target: server.api.url.clone(), delay: Duration::MAX, ..Relay::default() }.start().await;
+    let frozen = serve(axum::Router::new().fallback(std::future::pending::<()>)).await + "/read";
+    let entries = [json!({"tenant": "eu", "url": url}), json!({"url": frozen, "read_recent": true})];
+    let node = start_node(dir.path(), &json!({"remote_read": entries, "query": {"max_concurrency": 1}})).await;
+    let (status, body) = node.api.get("/api/v1/query?query=up").await.unwrap();
+    assert!(status == 200 && body.contains("has answered no request"), "{body}");
+    let (remote, local) = (node.api.as_tenant("eu"), node.api.as_tenant("shop"));
+    let beside = async {
+        let is_asked = async || (busy.requests.load(Ordering::Relaxed) > 0).then_some(());
+        until("the remote query", Duration::from_secs(60), is_asked).await;
+        local.instant("vector(1)", now).await.unwrap()
+    };
+    tokio::select! {
+        biased;
+        first = remote.instant("up", now) => panic!("the remote query has ended first: {first:?}"),
+        found = beside => assert_eq!(found[0]["value"][1], "1"),
+    }
 }

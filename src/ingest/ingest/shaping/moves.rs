@@ -43,6 +43,8 @@ pub struct MovedSeries {
     pub tenant: TenantId,
     pub batch: Batch,
     pub outcome: WriteOutcome,
+    /// Whether the request has failed with the error of this part.
+    pub is_cause: bool,
     selectors: Option<Arc<Selectors>>,
 }
 
@@ -187,12 +189,15 @@ impl Write<'_> {
         let others = stream::iter(stores).buffered(PARTS_IN_FLIGHT).collect::<Vec<_>>();
         let (own, others) = futures::join!(own, others);
         parts.iter().for_each(|part| outcome.merge(&part.outcome));
+        if let Some(at) = others.iter().position(Result::is_err).filter(|_| own.is_ok()) {
+            parts[at].is_cause = true;
+        }
         *self.moved.lock() = parts;
         others.into_iter().fold(own, Result::and).map(|()| outcome.merge(&dropped))
     }
 
     async fn store_moved(&self, part: &mut MovedSeries, mut bounds: LabelBounds) -> Result<(), IngestError> {
-        let MovedSeries { tenant, batch, outcome, selectors } = part;
+        let MovedSeries { tenant, batch, outcome, selectors, .. } = part;
         rename_foreign_tenant_labels(batch, &mut bounds, tenant);
         let result = self.store_part((tenant, selectors.as_deref()), (batch, bounds), outcome).await;
         if selectors.is_some() {
@@ -227,7 +232,13 @@ impl Write<'_> {
             });
             match admitted {
                 Ok((tenant, selectors)) => {
-                    parts.push(MovedSeries { tenant, batch, outcome: WriteOutcome::default(), selectors });
+                    parts.push(MovedSeries {
+                        tenant,
+                        batch,
+                        outcome: WriteOutcome::default(),
+                        is_cause: false,
+                        selectors,
+                    });
                 }
                 Err(reason) => reject(&batch, &name, &reason, rejected),
             }

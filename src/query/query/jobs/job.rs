@@ -3,7 +3,8 @@
 //! *Invariants:*
 //! - At most `max_concurrency` jobs run, plus as many shares of other nodes' queries. Shares have their own
 //!   permits, so two nodes whose queries wait for each other's shares cannot deadlock.
-//! - Rules and their shares have further permits, which no other query takes.
+//! - Rules and their shares have further permits, which no other query takes. So do the tenants that read other
+//!   servers, because a slow server would keep local tenants waiting.
 //! - Tenants are served round-robin; the timeout includes time in the queue.
 //! - A job that times out, is cancelled or is abandoned (its future is dropped) returns at once, but keeps its permit
 //!   until its thread ends.
@@ -258,7 +259,11 @@ impl Queries {
             queued_at = self.clock.monotonic();
             active.record_cost(|s| s.prepare += queued_at.saturating_sub(active.since));
         }
-        let permits = if active.job.kind == QueryKind::Fragment { &self.fragment_permits } else { &self.permits };
+        let permits = match active.job.kind {
+            QueryKind::Fragment => &self.fragment_permits,
+            _ if self.querier.config.reads_servers(&active.job.tenant) => &self.server_permits,
+            _ => &self.permits,
+        };
         let permit = permits.acquire(&active.job.tenant).await.map_err(Interrupted::QueueFull)?;
         active.record_cost(|s| s.queue = self.clock.monotonic().saturating_sub(queued_at));
         let (querier, clock, small) = (Arc::clone(&self.querier), Arc::clone(&self.clock), Arc::clone(&self.small));

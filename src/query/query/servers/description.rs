@@ -28,8 +28,10 @@ pub(super) struct Description {
     pub is_compatible: bool,
     /// The external labels that are shown.
     pub external: Labels,
-    /// The names of those that are not.
-    pub hidden: Vec<String>,
+    /// Those that are not. A stored label of the same name has another value, and stays.
+    hidden: Labels,
+    /// When a Prometheus started, in Unix milliseconds; 0 if that is unknown.
+    pub started_ms: i64,
 }
 
 #[derive(Deserialize, Default)]
@@ -38,6 +40,12 @@ struct BuildInfo {
     /// Prometheus has none.
     application: String,
     version: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RuntimeInfo {
+    start_time: String,
 }
 
 #[derive(Deserialize)]
@@ -59,8 +67,9 @@ struct Global {
 
 impl Server {
     pub(super) async fn describe(&self, budget: &QueryBudget) -> Result<Description, Error> {
-        let (build, config) = futures::join!(
+        let (build, runtime, config) = futures::join!(
             self.status::<BuildInfo>(BUILD_INFO, budget),
+            self.status::<RuntimeInfo>(&["status", "runtimeinfo"], budget),
             self.status::<ConfigText>(&["status", "config"], budget)
         );
         let BuildInfo { application, version } = build?.unwrap_or_default();
@@ -77,11 +86,14 @@ impl Server {
         let (hidden, shown): (Vec<_>, Vec<_>) =
             file.global.external_labels.into_iter().partition(|(name, _)| self.config.replica_labels.contains(name));
         let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
+        // It only orders the replicas, so a gateway need not pass it on.
+        let started = runtime.ok().flatten().and_then(|info| info.start_time.parse::<jiff::Timestamp>().ok());
         Ok(Description {
             is_metrolith: false,
             is_compatible: major.is_some_and(|major| major >= 3),
             external: Labels::from_pairs(shown),
-            hidden: hidden.into_iter().map(|(name, _)| name).collect(),
+            hidden: Labels::from_pairs(hidden),
+            started_ms: started.map_or(0, |time| time.as_millisecond()),
         })
     }
 
@@ -100,13 +112,9 @@ impl Description {
     pub(super) fn shown(&self, labels: Labels) -> Labels {
         let labels = match self.hidden.is_empty() {
             true => labels,
-            false => Labels::from_sorted(labels.iter().filter(|(name, _)| !self.hides(name))),
+            false => Labels::from_sorted(labels.iter().filter(|(name, value)| self.hidden.get(name) != *value)),
         };
         outgoing(labels, &self.external)
-    }
-
-    pub(super) fn hides(&self, name: &str) -> bool {
-        self.hidden.iter().any(|hidden| hidden == name)
     }
 
     /// Selectors of stored labels that share no series, and together find those that `matchers` find among the shown
@@ -129,9 +137,6 @@ impl Description {
 
     fn stored_choices(&self, matcher: &Matcher) -> Vec<Vec<Matcher>> {
         let (name, same) = (&*matcher.name, matcher.clone());
-        if self.hides(name) {
-            return if matcher.matches_empty() { vec![Vec::new()] } else { Vec::new() };
-        }
         let value = self.external.get(name);
         match (matcher.matches(value), matcher.matches_empty()) {
             (true, true) | (false, false) => vec![vec![same]],
@@ -165,7 +170,7 @@ mod tests {
 
     #[test]
     fn stored_selectors_find_each_shown_series_once() {
-        let (external, hidden) = (Labels::from_pairs([("dc", "eu")]), vec!["replica".to_owned()]);
+        let (external, hidden) = (Labels::from_pairs([("dc", "eu")]), Labels::from_pairs([("replica", "a")]));
         let description = Description { external, hidden, ..Description::default() };
         let mut matchers = Vec::new();
         for name in ["dc", "replica", "job"] {
@@ -173,7 +178,9 @@ mod tests {
                 matchers.extend(["", "eu", "us", "|us", "e.|us"].map(|value| Matcher::new(name, op, value).unwrap()));
             }
         }
-        let stored = ["", "eu", "us"].map(|dc| Labels::from_pairs([("__name__", "up"), ("dc", dc), ("job", "eu")]));
+        let series = |own| Labels::from_pairs([("__name__", "up"), ("dc", own), ("job", "eu"), ("replica", own)]);
+        let stored = ["", "eu", "us"].map(series);
+        assert_eq!(description.shown(stored[1].clone()), stored[1]);
         for pair in matchers.iter().flat_map(|a| matchers.iter().map(|b| [a.clone(), b.clone()])) {
             let selectors = description.stored_selectors(&pair);
             assert!(selectors.len() <= 2 && selectors.iter().all(|all| !all.iter().all(Matcher::matches_empty)));

@@ -152,13 +152,12 @@ impl Search<'_> {
             return Ok(texts.into_iter().map(str::to_owned).collect());
         }
         let Some(label) = label else {
-            let mut names = self.stored_names(None).await?;
+            let names = self.stored_names(None).await?;
             let external = description.external.iter().filter(|_| !names.is_empty());
             let external = Vec::from_iter(external.map(|(name, _)| name.to_owned()));
-            names.retain(|name| !description.hides(name));
             return Ok([names, external].concat());
         };
-        let Some(form) = self.form(None).filter(|_| !description.hides(label)) else { return Ok(Vec::new()) };
+        let Some(form) = self.form(None) else { return Ok(Vec::new()) };
         let mut values: Vec<String> = self.data(self.known.server.get(&["label", label, "values"], &form)?).await?;
         if description.external.has(label) && !self.stored_names(Some(Matcher::equal(label, ""))).await?.is_empty() {
             values.push(description.external.get(label).to_owned());

@@ -2,7 +2,8 @@
 //!
 //! *Invariants:*
 //! - An answer comes from one replica: mixing their samples would invent counter resets.
-//! - A replica that has failed is asked last for a minute.
+//! - The replica that has been well for longest is asked first, because the others have more recent gaps. One that has
+//!   failed is asked last for a minute.
 //! - A slow replica is given up early only if it answers nothing at all. Further queries then fail at once, so
 //!   that they keep no other tenant waiting.
 //!
@@ -13,7 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -35,7 +36,7 @@ const DESCRIPTION_AGE: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A silent replica is given up after this long if another is left, and otherwise after [`MAX_SILENCE`].
 const FAILOVER_SILENCE: Duration = Duration::from_secs(2);
-const MAX_SILENCE: Duration = Duration::from_secs(10);
+pub(super) const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// How often a waiting query checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -49,9 +50,10 @@ pub(in crate::query) struct Servers {
 
 pub(super) struct KnownServer {
     pub server: Server,
-    /// Both with monotonic times.
+    /// With its monotonic time.
     description: tokio::sync::Mutex<Option<(Duration, Arc<Description>)>>,
-    failed_at: Mutex<Option<Duration>>,
+    /// The monotonic time and the Unix milliseconds of its last failure.
+    failed_at: Mutex<Option<(Duration, i64)>>,
     probe: Probe,
 }
 
@@ -78,14 +80,28 @@ impl Servers {
     }
 
     fn is_avoided(&self, known: &KnownServer) -> bool {
-        known.failed_at.lock().is_some_and(|at| self.clock.monotonic().saturating_sub(at) < AVOID_DURATION)
+        known.failed_at.lock().is_some_and(|(at, _)| self.clock.monotonic().saturating_sub(at) < AVOID_DURATION)
     }
 
     pub(super) fn record_failure(&self, known: &KnownServer, error: &Error) {
-        if !self.is_avoided(known) {
+        if error.kind == Kind::Unavailable && !self.is_avoided(known) {
             let config = &known.server.config;
             tracing::warn!(url = config.shown_url(), tenant = config.tenant, %error, "a server of remote_read has failed");
-            *known.failed_at.lock() = Some(self.clock.monotonic());
+            *known.failed_at.lock() = Some((self.clock.monotonic(), self.clock.now_ms()));
+        }
+    }
+
+    /// When the server last started or failed, in Unix milliseconds; the far future if it is avoided.
+    async fn well_since(&self, known: &Arc<KnownServer>, budget: &QueryBudget) -> i64 {
+        if self.is_avoided(known) {
+            return i64::MAX;
+        }
+        match in_time(known, FAILOVER_SILENCE, budget, self.description(known, budget)).await {
+            Ok(description) => description.started_ms.max(known.failed_at.lock().map_or(0, |(_, at)| at)),
+            Err(e) => {
+                self.record_failure(known, &e);
+                i64::MAX
+            }
         }
     }
 
@@ -120,14 +136,16 @@ impl Querier {
                 Err(e) => failures.push(format!("{}: {e}", config.shown_url())),
             }
         }
-        replicas.sort_by_cached_key(|known| servers.is_avoided(known));
+        if replicas.len() > 1 {
+            let times = join_all(replicas.iter().map(|known| servers.well_since(known, budget))).await;
+            let mut ranked = Vec::from_iter(times.into_iter().zip(replicas));
+            ranked.sort_by_key(|(time, _)| *time);
+            replicas = ranked.into_iter().map(|(_, known)| known).collect();
+        }
         for (index, known) in replicas.iter().enumerate() {
             let ask = async { question(Arc::clone(known), servers.description(known, budget).await?).await };
-            let answer = tokio::select! {
-                biased;
-                e = silence(known, if index + 1 < replicas.len() { FAILOVER_SILENCE } else { MAX_SILENCE }) => Err(e),
-                answer = in_time(&known.server, budget, ask) => answer,
-            };
+            let patience = if index + 1 < replicas.len() { FAILOVER_SILENCE } else { MAX_SILENCE };
+            let answer = in_time(known, patience, budget, ask).await;
             let url = || known.server.config.shown_url();
             match answer {
                 Ok(answer) => return Ok(answer),
@@ -156,13 +174,14 @@ impl Querier {
     }
 }
 
-/// Awaits `answer` for the server's `remote_timeout`, unless the query is cancelled.
+/// Awaits `answer` for the server's `remote_timeout`, unless it is silent for `patience` or the query is cancelled.
 pub(super) async fn in_time<T>(
-    server: &Server,
+    known: &Arc<KnownServer>,
+    patience: Duration,
     budget: &QueryBudget,
     answer: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    let limit = server.config.remote_timeout;
+    let limit = known.server.config.remote_timeout;
     let cancellation = async {
         loop {
             sleep(POLL_INTERVAL).await;
@@ -170,6 +189,8 @@ pub(super) async fn in_time<T>(
         }
     };
     tokio::select! {
+        biased;
+        e = silence(known, patience) => Err(e),
         answer = answer => answer,
         () = sleep(limit) => Err(failure(format!("no complete answer within {limit:?} (remote_timeout)"))),
         cancelled = cancellation => cancelled,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::answer::{Fragment, series_of};
-use super::replicas::in_time;
+use super::replicas::{MAX_SILENCE, in_time};
 use super::server::Form;
 use crate::config::remote_read::ServerConfig;
 use crate::error::{Error, Kind};
@@ -131,7 +131,8 @@ impl Querier {
         let external = loaded.config.external_labels.iter().filter(|(name, _)| is_added(name));
         let added = Vec::from_iter(external.map(|(name, value)| Matcher::equal(name, value)));
         let (selector, form, mut charge) = ([matchers, &added].concat(), Form::new(), ChargeGuard::new(budget));
-        let read = in_time(&known.server, budget, known.server.read((&selector, range), &form, budget, &mut charge));
+        let read =
+            in_time(&known, MAX_SILENCE, budget, known.server.read((&selector, range), &form, budget, &mut charge));
         let mut fragments = read.await.inspect_err(|e| servers.record_failure(&known, e))?;
         fragments.retain_mut(|Fragment { labels, .. }| {
             *labels = Labels::from_sorted(labels.iter().filter(|(name, _)| added.iter().all(|m| &*m.name != *name)));

@@ -108,7 +108,14 @@ impl<'a> Push<'a> {
                 let cause = self.app.cluster.quorum_loss().await.map_or_else(String::new, |loss| format!("; {loss}"));
                 return Err(WriteFailure::new(e.kind(), format!("{e}{cause}")));
             }
-            result => result?,
+            Err(e) => {
+                let mut failure = WriteFailure::from(e);
+                if let Some(part) = self.write.moved.get_mut().iter().find(|part| part.is_cause) {
+                    failure.message = format!("in tenant {}: {}", part.tenant, failure.message);
+                }
+                return Err(failure);
+            }
+            Ok(()) => {}
         }
         let moved = std::mem::take(self.write.moved.get_mut());
         let parts = || moved.iter().map(|part| (&part.tenant, &part.batch)).chain([(self.tenant, &*batch)]);
