@@ -262,6 +262,12 @@ impl Api {
         Ok(value.with_context(|| format!("no {name} in the metrics"))?.parse()?)
     }
 
+    /// Imports lines of Prometheus' text format.
+    pub async fn import(&self, url: &str, lines: String, timeout: Duration) -> Result<()> {
+        let request = self.client.post(format!("{url}/api/v1/import/prometheus")).timeout(timeout).body(lines);
+        send(request, "import").await.map(drop)
+    }
+
     /// Posts to an endpoint under `/api/v1/admin`.
     pub async fn admin(&self, url: &str, path: &str, form: &[(&str, &str)], timeout: Duration) -> Result<()> {
         let request = self.client.post(format!("{url}/api/v1/admin/{path}")).timeout(timeout).form(form);

@@ -17,7 +17,14 @@ use crate::env::{Disk, SystemDisk};
 pub(crate) const LOCK_FILE: &str = "lock";
 
 /// An exclusive lock on a data directory.
-pub(super) struct DataDirLock(#[allow(dead_code, reason = "held for its lock")] File);
+pub(super) struct DataDirLock(File);
+
+impl Drop for DataDirLock {
+    /// Closing the file is not enough while another thread starts a program, which inherits it for a moment.
+    fn drop(&mut self) {
+        self.0.unlock().unwrap_or_else(|error| tracing::warn!(%error, "cannot unlock the data directory"));
+    }
+}
 
 impl DataDirLock {
     /// Creates the directory if needed and locks it.

@@ -14,7 +14,7 @@ async fn a_query_across_tenants_is_divided_among_nodes_and_gives_the_same_bits()
     let flags = [
         ("shards", "12"),
         ("replication", "1"),
-        ("small-tenant-series", "100"),
+        ("small-tenant-series", "20"),
         ("flush-check-interval", "100ms"),
         ("query-samples-per-node", "2000"),
         ("write-influx-bare-value", "true"),
@@ -34,7 +34,7 @@ async fn a_query_across_tenants_is_divided_among_nodes_and_gives_the_same_bits()
         }
     };
     write(t).await;
-    until("small tenants to move to one shard each", Duration::from_secs(120), async || {
+    until("the large tenant to get more shards", Duration::from_secs(120), async || {
         (cluster.status().await?["epochs"] == json!([{"epoch": 2, "shards": 12}])).then_some(())
     })
     .await;

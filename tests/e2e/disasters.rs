@@ -13,7 +13,7 @@ use crate::support::cluster::Cluster;
 use crate::support::http::Api;
 use crate::support::node::Setup;
 use crate::support::s3::{S3, S3Behaviour};
-use crate::support::writer::{AckStatus, Ledger, encode, send, value_of};
+use crate::support::writer::{AckStatus, Ledger, encode, import, send, value_of};
 use crate::support::{now_ms, until};
 
 const PAGE: &str = include_str!("../../docs/backup.md");
@@ -137,6 +137,11 @@ impl Site {
             .await;
     }
 
+    async fn import(&self, metric: &str, t: i64) {
+        let labels = vec![("__name__", metric.into()), ("series", "0".into())];
+        import(&self.api(), &[(labels, vec![(t, value_of(0, t))])]).await;
+    }
+
     async fn count(&self, metric: &str) -> usize {
         let found = self.api().instant(&format!("{metric}[1y]"), now_ms()).await.unwrap();
         found[0]["values"].as_array().map_or(0, Vec::len)
@@ -245,7 +250,7 @@ impl Site {
 
     async fn write_history(&self) {
         for t in [300, 100, 10].map(|days| now_ms() - days * DAY_MS) {
-            self.write("load", t).await;
+            self.import("load", t).await;
             self.ledger.lock().await.record(0, t, AckStatus::Acknowledged);
         }
     }
@@ -386,7 +391,7 @@ async fn a_backup_brings_back_a_bucket_a_tenant_and_everything() {
     assert!(site.try_run("metrolith backup --to $BUCKET").await.unwrap_err().contains("choose an empty location"));
     assert!(site.try_run("METROLITH_CRASH_AT=backup-copied metrolith backup --to $BACKUP").await.is_err());
     site.run("metrolith backup --to $BACKUP").await;
-    site.write("after_backup", now_ms() - 5 * DAY_MS).await;
+    site.import("after_backup", now_ms() - 5 * DAY_MS).await;
     assert_eq!(site.count("after_backup").await, 1);
     site.shows("/metrics", "metrolith_catalog_backlog_versions 0").await;
     std::fs::rename(bucket.join("tables"), site.dir.path().join("emptied")).unwrap();

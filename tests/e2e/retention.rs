@@ -82,7 +82,7 @@ async fn write_days(api: &Api, envs: &[&str], ages: &[i64]) {
     let samples: Vec<_> = ages.iter().map(|age| (now_ms() - age * DAY, 1.0)).collect();
     let row = |env: &&str| (vec![("__name__", "years".to_owned()), ("env", (*env).to_owned())], samples.clone());
     let rows: Vec<Row<'_>> = envs.iter().map(row).collect();
-    assert_eq!(crate::support::writer::send(api, encode(&rows)).await.unwrap().0, 204);
+    crate::support::writer::import(api, &rows).await;
 }
 
 /// The number of samples of each `env`.

@@ -155,3 +155,15 @@ fn parse_point(point: &Value) -> Option<Point> {
     let t = (point[0].as_f64()? * 1000.0).round() as i64;
     Some((t, point[1].as_str()?.parse().ok()?))
 }
+
+/// Imports samples. Old ones go straight into the tenant's table, while those of remote write first wait in the heads.
+pub(crate) async fn import(api: &Api, rows: &[Row<'_>]) {
+    let mut text = String::new();
+    for (labels, points) in rows {
+        let name = &labels[0].1;
+        let labels = Vec::from_iter(labels[1..].iter().map(|(name, value)| format!("{name}={value:?}"))).join(",");
+        text.extend(points.iter().map(|(t, value)| format!("{name}{{{labels}}} {value} {t}\n")));
+    }
+    let (status, body) = api.post("/api/v1/import/prometheus", &[], text.into_bytes()).await.unwrap();
+    assert_eq!(status, 204, "{body}");
+}

@@ -183,12 +183,9 @@ impl Faults {
 
     /// Writes a block that [`groups::history_query`] reads from the time `from` on.
     async fn write_history(&self, tenant: &Api, from: i64) -> Result<()> {
-        let labels = [("__name__".to_owned(), HISTORY_METRIC.to_owned())].into();
-        let body = api::encode([LabelledSample { labels, timestamp: from - HISTORY_AGE_MS, value: 1.0 }])?;
-        match tenant.write(&self.url()?, body, REQUEST_TIMEOUT).await {
-            AttemptOutcome::Acked => Ok(()),
-            outcome => bail!("writing history: {outcome:?}"),
-        }
+        // By remote write, the sample would wait in the heads.
+        let line = format!("{HISTORY_METRIC} 1 {}\n", from - HISTORY_AGE_MS);
+        tenant.import(&self.url()?, line, REQUEST_TIMEOUT).await
     }
 
     /// The rule on history reaches a new block only after the bucket has gone, so that no cache holds it.

@@ -83,7 +83,7 @@ impl FaultyStore {
         Self::with_modified_times(inner, plan, latency, |_| None)
     }
 
-    /// Like [`FaultyStore::with_latency`], but `list` backdates objects to the times that `modified_at` returns.
+    /// Like [`FaultyStore::with_latency`], but objects are backdated to the times that `modified_at` returns.
     pub fn with_modified_times(
         inner: Arc<dyn ObjectStore>,
         plan: impl FnMut(StoreOp, &Path) -> Fault + Send + 'static,
@@ -105,6 +105,14 @@ impl FaultyStore {
     fn fault(&self, op: StoreOp, key: &Path) -> Fault {
         (self.plan.lock())(op, key)
     }
+}
+
+fn backdated(mut object: ObjectMeta, modified_at: &ModifiedAtFn) -> ObjectMeta {
+    let backdate_ms = modified_at(&object.location).map(|at| object.last_modified.timestamp_millis() - at);
+    if let Some(backdate_ms) = backdate_ms.and_then(|backdate_ms| u64::try_from(backdate_ms).ok()) {
+        object.last_modified -= Duration::from_millis(backdate_ms);
+    }
+    object
 }
 
 fn injected_error(message: &'static str) -> Error {
@@ -167,7 +175,10 @@ impl ObjectStore for FaultyStore {
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
         self.delay().await;
         match self.fault(StoreOp::Get, key) {
-            Fault::None => self.inner.get_opts(key, options).await,
+            Fault::None => {
+                let found = self.inner.get_opts(key, options).await?;
+                Ok(GetResult { meta: backdated(found.meta, &self.modified_at), ..found })
+            }
             Fault::Denied => Err(Error::PermissionDenied { path: key.to_string(), source: "403 Forbidden".into() }),
             _ => Err(injected_error("refused")),
         }
@@ -186,15 +197,7 @@ impl ObjectStore for FaultyStore {
         match self.fault(StoreOp::List, prefix.unwrap_or(&Path::default())) {
             Fault::None => {
                 let modified_at = Arc::clone(&self.modified_at);
-                let backdate = move |mut object: ObjectMeta| {
-                    let backdate_ms =
-                        modified_at(&object.location).map(|at| object.last_modified.timestamp_millis() - at);
-                    if let Some(backdate_ms) = backdate_ms.and_then(|backdate_ms| u64::try_from(backdate_ms).ok()) {
-                        object.last_modified -= Duration::from_millis(backdate_ms);
-                    }
-                    object
-                };
-                self.inner.list(prefix).map_ok(backdate).boxed()
+                self.inner.list(prefix).map_ok(move |object| backdated(object, &modified_at)).boxed()
             }
             _ => futures::stream::once(async { Err(injected_error("refused")) }).boxed(),
         }

@@ -179,7 +179,7 @@ impl Ingest {
         let is_possible = self.distributor.context.views.current().protocol_level() >= protocol::LOGGED_HISTORY;
         if is_possible && suits_heads(&history, now) && self.gate.admit_kind(RowKind::History).is_ok() {
             let mut outcome = WriteOutcome::default();
-            match self.append(tenant, &history, Rows::History(class.priority), &mut outcome).boxed().await {
+            match self.append_oldest_first((tenant, class), &history, &mut outcome).boxed().await {
                 Ok(()) if !outcome.rejected.iter().any(|(reason, _)| lacks_room(reason)) => return Ok(outcome),
                 // What the shards have taken now counts as repeated.
                 Ok(()) | Err(IngestError::Overloaded(_)) => self.flusher.trigger.notify_one(),
@@ -187,6 +187,29 @@ impl Ingest {
             }
         }
         self.store_history(tenant, history.into_owned()).await
+    }
+
+    /// Shards store their rows one by one. So a part spans at most the allowed lateness, or the newest sample in one
+    /// shard would make the retry late in another.
+    async fn append_oldest_first(
+        &self,
+        (tenant, class): (&TenantId, RowClass),
+        history: &Batch,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let (max_lateness, rows) = (max_lateness_ms(&self.config.limits_of(tenant)), Rows::History(class.priority));
+        let mut rest = Cow::Borrowed(history);
+        while let Some(end) = rest.times().min().map(|oldest| oldest.saturating_add(max_lateness)) {
+            if rest.times().all(|t| t <= end) {
+                return self.append(tenant, &rest, rows, outcome).await;
+            }
+            self.append(tenant, &rest.part(|t| t <= end), rows, outcome).await?;
+            if outcome.rejected.iter().any(|(reason, _)| lacks_room(reason)) {
+                break;
+            }
+            rest = Cow::Owned(rest.part(|t| t > end));
+        }
+        Ok(())
     }
 
     /// Writes samples to the tenant's table, skipping timestamps that it already holds.

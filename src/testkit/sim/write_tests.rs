@@ -26,11 +26,13 @@ use crate::alerting::ha_tracker::ReplicaElections;
 use crate::alerting::metrics::Metrics;
 use crate::config::Config;
 use crate::env::rng;
+use crate::head::Head;
 use crate::ingest::decode::WriteProtocol;
 use crate::ingest::decode::exposition::push;
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{IngestError, Origin};
 use crate::model::time::DAY_MS;
+use crate::model::time::WINDOW_MS;
 use crate::model::{Batch, BatchBuilder, Labels, Matcher, SampleRow, TENANT_LABEL, TenantId, TimeRange};
 use crate::proto::prometheus::{Label, Sample, TimeSeries, WriteRequest};
 
@@ -210,11 +212,17 @@ pub async fn a_backlog_that_arrives_scrape_by_scrape_fills_a_hole_to_its_end() {
     assert_eq!(cluster.stored_times("up").await, at(&[-600, -540, -510, -450, -390, -330, -270, -120, -60]));
 }
 
+/// History in more windows than the heads take, a sample of half a day ago, and `now`. Also counts all but the last.
+fn history_for_the_bucket(now: i64) -> (Vec<i64>, usize) {
+    let history = (0..=Head::HISTORY_WINDOWS as i64).rev().map(|n| now - 3 * DAY_MS - n * WINDOW_MS);
+    (history.chain([now - DAY_MS / 2, now]).collect(), Head::HISTORY_WINDOWS + 2)
+}
+
 pub async fn a_request_does_not_become_late_while_it_is_stored() {
     let cluster = Cluster::start().await;
     let (now, labels) = (cluster.world.now_ms(), [("__name__", "up")]);
-    let times = [now - 3 * DAY_MS, now - DAY_MS / 2, now];
-    let mut first = pin!(cluster.write(&labels, &times[..2]));
+    let (times, count) = history_for_the_bucket(now);
+    let mut first = pin!(cluster.write(&labels, &times[..count]));
     // Suspend the request between its history and its other sample.
     poll_fn(|context| match cluster.world.meta_state().tables.contains_key(&tenant()) {
         true => Poll::Ready(()),
@@ -222,20 +230,20 @@ pub async fn a_request_does_not_become_late_while_it_is_stored() {
     })
     .await;
     assert_eq!(cluster.write(&labels, &[now]).await.unwrap(), (1, 0));
-    assert_eq!(first.await.unwrap(), (2, 0));
+    assert_eq!(first.await.unwrap(), (count as u64, 0));
     assert_eq!(cluster.stored_times("up").await, times);
 }
 
 pub async fn a_request_does_not_become_late_while_it_waits_for_its_retry() {
     let cluster = Cluster::start().await;
     let (now, labels) = (cluster.world.now_ms(), [("__name__", "up")]);
-    let times = [now - 3 * DAY_MS, now - DAY_MS / 2, now];
+    let (times, count) = history_for_the_bucket(now);
     cluster.world.bucket.failures_per_mille.store(1000, Ordering::Relaxed);
-    cluster.write(&labels, &times[..2]).await.unwrap_err();
+    cluster.write(&labels, &times[..count]).await.unwrap_err();
     assert_eq!(cluster.write(&labels, &[now]).await.unwrap(), (1, 0));
     cluster.world.bucket.heal();
     assert_eq!(cluster.write(&labels, &[now - 2 * DAY_MS]).await.unwrap(), (0, 1), "another request is late");
-    assert_eq!(cluster.through(1).write(&labels, &times[..2]).await.unwrap(), (2, 0));
+    assert_eq!(cluster.through(1).write(&labels, &times[..count]).await.unwrap(), (count as u64, 0));
     assert_eq!(cluster.stored_times("up").await, times);
 }
 

@@ -13,6 +13,8 @@ pub(super) fn by_name() -> BTreeMap<&'static str, Difference> {
     all.extend(
         PROMETHEUS_BUGS.iter().flat_map(|(_, responses)| responses.iter().map(|(name, ours)| (*name, Ours(ours)))),
     );
+    // Prometheus' message, and then advice.
+    all.push(("query: query=$x, time=1735691400", Ours("unexpected character: '$': replace Grafana's variables")));
     all.into_iter().collect()
 }
 
