@@ -1,5 +1,8 @@
 //! Finds the queries of a Grafana dashboard.
 //!
+//! A query that uses `$__range` already covers the whole range, so it is evaluated at the last step only. Saved ad hoc
+//! filters are not applied, and are reported as not compared.
+//!
 //! *Invariants:* every `expr` is returned, however deeply it is nested, as an expression or with the reason why it is
 //! none. So the layout does not matter: rows, annotations, or Grafana's second schema.
 //!

@@ -1,4 +1,7 @@
 //! The interface of everything that can be imported.
+//!
+//! A dry run judges only each source's summary. It does not check a block's chunks or repeated timestamps, so the
+//! import itself may leave out more.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;

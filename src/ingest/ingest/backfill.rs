@@ -1,5 +1,9 @@
 //! Backfill: a request with samples older than [`live_from`] is checked as a unit and stored oldest first.
 //!
+//! History goes through the shards' logs if it is small, has no exemplars and spans few windows
+//! (`Head::HISTORY_WINDOWS`). Other history goes straight to the bucket, where small commits are paced
+//! (`flush::history_queue`).
+//!
 //! *Terms:* a sample's *lateness* is how far it is behind its tenant's newest sample. It is *late* if that exceeds
 //! `max_lateness_ms`, and *live* if it is at or after `live_from`.
 //!

@@ -1,5 +1,9 @@
 //! Reads back what any node has stored of a target.
 //!
+//! A series that vanishes while its target moves gets no stale marker if this cannot tell that it is the target's. That
+//! happens if it is named like the result of a rule, or under `honor_labels` if no exposed series has its `job` or
+//! `instance` any more.
+//!
 //! *Invariants:* a read sees every acknowledged write. A series counts as the target's if it matches [`selector_of`]
 //! and its last sample is on the target's ticks.
 //!

@@ -1,5 +1,7 @@
 //! Applies the late samples of a log entry: duplicates and out-of-order samples.
 //!
+//! A duplicate leaves the stored sample as it is, so it can neither add nor change a start timestamp.
+//!
 //! *Terms:* a sample is *late* if its series has a sample that is at least as new. Its *verdict* is the result of
 //! appending it. A *slot* is a series' index in the head's series storage (`slab`). `Ooo` means out of order. To *pack*
 //! out-of-order samples is to encode them into sealed chunks.

@@ -1,5 +1,7 @@
 //! Finds the samples of one replica that fall into gaps of another.
 //!
+//! The replicas are not interleaved, because their counters would seem to reset.
+//!
 //! *Invariants:* replicas scrape at different moments, so a sample counts as covered if the other replica has one of
 //! the same series within a little more than half a scrape interval. A filled gap thus keeps the density of the series,
 //! and replicas do not alternate.

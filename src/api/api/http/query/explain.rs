@@ -1,5 +1,9 @@
 //! The JSON for the parameter `explain`: each expression with its meaning and cost, and the data that was read.
 //!
+//! An attempt's `division` is `undivided`, `shares` (a small query on the nodes with its shards), `pieces` or `rounds`.
+//! `sliceSeconds` is the length of its slices, and `runs` their number. A failed attempt has its `error`, and the
+//! `remedy` that the node then looked for.
+//!
 //! *Invariants:* a figure that was not measured is null. The notes name every reason for which a figure of this query
 //! is incomplete. An explanation has at most [`MAX_NODES`] expressions.
 //!
