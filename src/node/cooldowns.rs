@@ -1,6 +1,8 @@
 //! Spaces out a remedy, and further each time that it does not last.
 //!
 //! Nodes that are short of CPU look hung. Moving their leaderships away and back only makes them busier.
+//! So each cooldown is twice the last, up to five minutes. That delays neither Raft's own elections nor the failover
+//! from a node whose port refuses connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! The node's memory budget: whatever grows with its input asks here first, and the answer follows resident memory.
 //!
+//! A queue may always hold its usual size or an eighth of the limit, whichever is less. It grows to its usual size only
+//! while there is room.
+//!
 //! *Terms:* a *margin* is the memory that the most urgent [`Need`] leaves free, for work that cannot be refused.
 //!
 //! *Invariants:*

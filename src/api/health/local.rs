@@ -1,5 +1,7 @@
 //! The checks that a node makes of itself.
 //!
+//! A disk counts as slow if slow fsyncs come at least every 30 s for two minutes.
+//!
 //! *Invariants:* no check sends a request. A summary quotes no configuration file, which may hold secrets. What many
 //! nodes see for one cause, such as a flush backlog, is a problem of the cluster.
 //!

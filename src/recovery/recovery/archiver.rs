@@ -1,5 +1,7 @@
 //! Keeps the cluster's source current: each node archives the groups that it leads.
 //!
+//! A group that cannot be archived becomes a finding after three intervals, so that a single failed round raises none.
+//!
 //! *Invariants:* a round takes one listing and one write for each group that has changed, however many tenants and
 //! series it has. Settings never wait for samples. Only the nodes' own metrics wait for more than one round.
 //! A versioned bucket is listed only after a change of the leader or a failure (`inventory`).

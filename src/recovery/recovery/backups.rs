@@ -1,5 +1,8 @@
 //! Knows when the cluster was backed up, and reports when that has stopped.
 //!
+//! Backups have stopped once the last is older than one and a half times the longest gap between the last eight days
+//! with a backup, and at least 36 hours. So a schedule that skips weekends raises no finding.
+//!
 //! *Invariants:* the times are in the bucket, so they outlast nodes and clusters. While the bucket is unavailable, a
 //! node goes on from those that it has read.
 //!

@@ -1,5 +1,8 @@
 //! Keeps the samples that an outage has cost from resolving alerts, and from raising false ones at once.
 //!
+//! A firing alert stays until its series have two new samples, or, if the hole fills a quarter of its range, until the
+//! range has passed the hole. While senders deliver the backlog of a long outage, all alerts stay for five minutes.
+//!
 //! *Invariants:* a rule that lacks no sample is left alone. A new alert waits for at most two scrapes. Each limit counts
 //! from a time in the alert's replicated state, so a further outage renews none.
 //!

@@ -1,5 +1,7 @@
 //! Finds who reads, and to which series a gateway or the login restricts the request.
 //!
+//! A read with a misspelt filter, such as `extra_labels`, is refused, because ignoring it would show all series.
+//!
 //! *Invariants:* a series must pass each source of selectors, so a client cannot widen what a gateway has added in
 //! another way. A route that is not listed here refuses a restricted request. A handler that reads takes [`AsReader`]
 //! as an argument, and is not called unless a middleware of this module has found one.

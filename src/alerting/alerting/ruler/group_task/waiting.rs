@@ -1,5 +1,8 @@
 //! Waits until a slot may be evaluated.
 //!
+//! After an outage, a group pauses for 10 s, so that senders can deliver their backlog. A tenant with scrape jobs does
+//! not pause after a short outage, and none does in a crash loop, so recorded values may then lack late samples.
+//!
 //! *Invariants:* while a group waits for an overdue sender, its alerting rules run ahead without deciding anything. If
 //! an alert would fire that does not depend on that sender, the wait ends.
 //!

@@ -1,5 +1,7 @@
 //! The public keys of an issuer of JWTs.
 //!
+//! A node that has never received an issuer's keys answers its tokens with 503, because they may be valid.
+//!
 //! *Invariants:* only a valid answer of the issuer replaces its keys. They outlast reloads and restarts, so an issuer
 //! that is away locks nobody out. However many tokens have unknown keys, it is asked once in [`MIN_INTERVAL`].
 //!

@@ -1,5 +1,7 @@
 //! The rule configuration API at Mimir's and Cortex's paths, and reloading of rule files.
 //!
+//! The parameter `replaces` renames a group in one request, so it works even at the tenant's limit of groups.
+//!
 //! *Invariants:* a success response means that the change is committed. Groups from rule files or Kubernetes objects
 //! are read-only, and only Grafana finds them in lists: a tool that syncs would try to delete them.
 //!

@@ -1,5 +1,7 @@
 //! The operand of a join that pieces look up, and the matchers that it adds to the other operand.
 //!
+//! A side narrows the other operand by at most two labels, each with up to 1,000 values.
+//!
 //! *Terms:* a series' *signature* is the labels that it is matched on.
 //!
 //! *Not here:* looking series up (`probe`).
