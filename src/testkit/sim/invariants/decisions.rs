@@ -163,12 +163,17 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
 }
 
 /// After a long outage, the owner may keep absent alerts. Only the start of their absence is recorded then, and once.
+/// At a slot that may still lie in the outage, not even that is.
 fn held_alerts(before: &RuleGroup, times: &Alerts, slot: i64, current: &RuleState) -> Alerts {
     let mut held = times.clone();
     held.retain(|labels, times| {
-        times.keep_firing_since.get_or_insert(slot);
-        let is_kept = times.is_active() && current.alerts.get(labels).is_some_and(|alert| alert.times == *times);
-        is_kept && before.gap.is_some_and(|gap| gap.to - gap.from > MAX_LAG_MS)
+        let Some(gap) = before.gap.filter(|gap| gap.to - gap.from > MAX_LAG_MS) else { return false };
+        let Some(alert) = current.alerts.get(labels).filter(|_| times.is_active()) else { return false };
+        let is_in_outage = slot < gap.to + MAX_LAG_MS + before.definition.interval_ms;
+        if !(is_in_outage && alert.times == *times) {
+            times.keep_firing_since.get_or_insert(slot);
+        }
+        alert.times == *times
     });
     held
 }

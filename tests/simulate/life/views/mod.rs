@@ -194,7 +194,12 @@ impl Life {
 
     /// It is waited for only if it shows none of the recent states, or has lagged for long.
     fn compare_read_only_node(&mut self, table: State) {
-        let seen = self.read_only_samples().unwrap_or_else(|fault| panic!("{fault}"));
+        let seen = match self.read_only_samples() {
+            Ok(seen) => seen,
+            // In a recent state, only rollups were left, and remote read refuses those.
+            Err(fault) if fault.contains("have expired") => return self.await_read_only_node(),
+            Err(fault) => panic!("{fault}"),
+        };
         if table.difference(&seen).is_none() {
             self.readers.lagging = (table, self.now());
             return;
