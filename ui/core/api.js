@@ -208,22 +208,20 @@ export async function metricMetadata(metric, signal) {
 }
 
 /**
- * The usual seconds between the samples of one series of `match` before `end`, if they are too many for the usual
- * lookback and range of `rate`; else 0.
+ * The usual seconds between the samples of one series of `match` before `end`, or else 0, and the time of its first.
  * @param {string} match @param {number} end @param {number} longest the limit on a query @param {AbortSignal} signal
  */
-export async function loadLongSpacing(match, end, longest, signal) {
+export async function loadSpacing(match, end, longest, signal) {
   const span = Math.floor(Math.min(SPACING_SPAN_SECONDS, longest));
   const [labels] = await call('series', { 'match[]': match, start: end - span, end, limit: 1, track: 'false' },
     { signal });
-  if (!labels) return 0;
+  if (!labels) return { spacing: 0, first: 0 };
   const query = `${selector('', matchersOf(labels))}[${span}s]`;
   const { result } = await call('query', { query, time: end, track: 'false' }, { signal });
   /** @type {number[]} */
   const times = (result[0]?.values ?? result[0]?.histograms ?? []).map((/** @type {[number]} */ [time]) => time);
   const gaps = times.slice(1).map((time, index) => Math.round(time - times[index])).sort((a, b) => a - b);
-  const median = gaps[Math.floor((gaps.length - 1) / 2)] ?? 0;
-  return median > LONG_SPACING_SECONDS ? median : 0;
+  return { spacing: gaps[Math.floor((gaps.length - 1) / 2)] ?? 0, first: times[0] ?? 0 };
 }
 
 /** @type {Set<{topic: Topic | 'poll', refresh: () => void, lastAt: number}>} */

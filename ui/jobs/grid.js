@@ -6,8 +6,10 @@
  * *Not here:* their queries (plans.js), one graph (tile.js), the comparison (ranking.js).
  */
 
-import { Fragment, h, useLayoutEffect, useState } from '../vendor/libs.js';
-import { call, effectiveTenant, loadLongSpacing, loadTimeLimits, search, useLoad } from '../core/api.js';
+import { Fragment, h, useEffect, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
+import {
+  call, effectiveTenant, LONG_SPACING_SECONDS, loadSpacing, loadTimeLimits, search, useLoad,
+} from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import {
@@ -60,6 +62,26 @@ async function loadTargets(times, lookback, signal) {
   })).sort((a, b) => rank(a) - rank(b));
 }
 
+/**
+ * The lookback, unless it is the usual one, the shortest range of `rate`, and whether all series have just begun.
+ * @param {import('../core/time.js').Range} range @param {AbortSignal} signal
+ */
+async function loadWindows(range, signal) {
+  const [end, longest] = [Math.min(range.to, now()), (await loadTimeLimits(signal)).length];
+  const load = (/** @type {import('../core/promql.js').Matcher[]} */ more) =>
+    loadSpacing(selector('', [...seriesMatchers(), ...more]), end, longest, signal);
+  // The results of rules have a spacing of their own.
+  const scraped = await load([{ name: '__name__', op: '!~', value: 'ALERTS.*|.*:.*' }]);
+  const { spacing, first } = scraped.first ? scraped : await load([]);
+  if (spacing > LONG_SPACING_SECONDS) return { lookback: 2 * spacing, shortest: 3 * spacing };
+  const before = { 'match[]': selector('', seriesMatchers()), start: range.from, end: end - RATE_SECONDS };
+  const isNew = first > before.end
+    && (before.end < before.start || !(await call('series', { ...before, limit: 1, track: 'false' }, { signal }))[0]);
+  // A rate is too low until its range is full. Several jobs may differ in their spacing.
+  const isOneJob = matchers().some(({ name, op }) => name === 'job' && op === '=');
+  return { isNew, shortest: (isOneJob && first > range.from - RATE_SECONDS && 3 * spacing) || RATE_SECONDS };
+}
+
 /** @param {AbortSignal} signal */
 async function loadContents(signal) {
   const [wanted, scope, all] = [currentRange(), matchers(), selector('', seriesMatchers())];
@@ -68,8 +90,7 @@ async function loadContents(signal) {
   if (param('at') && at === undefined) throw new Error(`“${param('at')}” is not a time. Remove “at” from the link.`);
   const range = await allowedRange(wanted, signal);
   const times = { start: range.from, end: range.to };
-  const spacing = await loadLongSpacing(all, Math.min(range.to, now()), (await loadTimeLimits(signal)).length, signal);
-  const [lookback, shortest] = [2 * spacing || undefined, Math.max(RATE_SECONDS, 3 * spacing)];
+  const { lookback, shortest, isNew } = await loadWindows(range, signal);
   const [{ results, trailer }, targets] = await Promise.all([
     search('metric_names', { 'match[]': all, ...times, include_metadata: 'true', limit: MAX_METRICS }, { signal }),
     loadTargets(times, lookback, signal),
@@ -78,7 +99,8 @@ async function loadContents(signal) {
     { 'match[]': selector('', [...scope, ...more]), ...times, track: 'false' }, { signal }));
   const plan = (/** @type {number} */ window) => plansOf(metrics, scope, toDuration(window), targets.length);
   return {
-    range, scope, targets, at, isCut: Boolean(trailer.has_more), outlines: at === undefined ? [] : plan(shortest),
+    range, scope, targets, at, isNew, isCut: Boolean(trailer.has_more),
+    outlines: at === undefined ? [] : plan(Math.max(RATE_SECONDS, shortest)),
     plans: plan(Math.max(shortest, roundStep(range.to - range.from, STEPS))), warnings: trailer.warnings, lookback,
   };
 }
@@ -142,8 +164,24 @@ function Tiles({ plans, range, lookback, at, findings }) {
     h(Pages, { total: found.length, size: PAGE_GRAPHS }));
 }
 
+/** Waits for a first sample, and then follows it, unless the link has a time. @param {Contents | undefined} contents */
+function useFirstSamples(contents, /** @type {() => void} */ reload) {
+  const isOpen = !['from', 'to', 'at'].some((name) => param(name));
+  useEffect(() => {
+    const timer = isOpen && contents?.plans.length === 0 ? setTimeout(reload, 5000) : 0;
+    return () => clearTimeout(timer);
+  }, [contents]);
+  const hasChosen = useRef(false);
+  useEffect(() => {
+    if (!contents?.plans.length || hasChosen.current) return;
+    hasChosen.current = true;
+    if (isOpen && contents.isNew) setParams({ from: 'now-5m', refresh: '5s' });
+  }, [contents]);
+}
+
 function Graphs() {
   const load = useLoad(loadContents, [param('from'), param('to'), refreshes.value]);
+  useFirstSamples(load.data, load.reload);
   useLayoutEffect(() => { scrollTo(0, 0); }, [offset()]);
   return loaded(load, (contents) => {
     const { range, at, isCut, outlines, warnings } = contents;

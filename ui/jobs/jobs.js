@@ -7,7 +7,7 @@
  */
 
 import { Fragment, h, useEffect, useState } from '../vendor/libs.js';
-import { call, LONG_SPACING_SECONDS, loadLongSpacing, loadTimeLimits, maySee, useLoad } from '../core/api.js';
+import { call, LONG_SPACING_SECONDS, loadSpacing, loadTimeLimits, maySee, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import { href, hrefWith, minute, now, param, params, setParams } from '../core/state.js';
@@ -67,9 +67,10 @@ async function loadSlowJobs(longest, signal) {
   const { result } = await call('query', { query: `bottomk(${MAX_SLOW_JOBS}, ${counts})`, track: 'false' }, { signal });
   const found = await Promise.all(result.map(async ({ metric: { job: name } }) => {
     const matchers = [{ name: 'job', op: '=', value: name }];
-    const spacing = await loadLongSpacing(selector('up', matchers), now(), longest, signal);
+    const { spacing } = await loadSpacing(selector('up', matchers), now(), longest, signal);
+    if (spacing <= LONG_SPACING_SECONDS) return [];
     const query = { query: statesQuery(matchers), lookback_delta: 2 * spacing, track: 'false' };
-    return spacing ? [{ name, spacing, states: (await call('query', query, { signal })).result }] : [];
+    return [{ name, spacing, states: (await call('query', query, { signal })).result }];
   }));
   return found.flat();
 }

@@ -35,6 +35,9 @@ const KERNEL_COUNTERS = /^node_(vmstat_(pg|pswp|oom)|netstat_(?!.*_(CurrEstab|Fo
 /** One such event can explain an incident. */
 const GRAVE_EVENTS = /(^|_)(restart|oom|panic|crash|leader_change)/;
 
+/** What a probe is for, in that order. */
+const PROBES = ['probe_success', 'probe_http_status_code', 'probe_ssl_earliest_cert_expiry', 'probe_duration_seconds'];
+
 const MAYBE_MOMENTS = /time|expir|not_(after|before)|_created$|_last_|_at$/;
 const DEADLINES = /expir|not_after|(^|_)next_|deadline|_until/;
 
@@ -134,7 +137,8 @@ function hostPlans({ matchers, window, names, targets }) {
   const rate = (metric, except) => `rate(${select(metric, except)}[${window}])`;
   /** @type {(title: string, caption: string, metric: string, by: string, query: Plan['query']) => Plan[]} */
   const plan = (title, caption, metric, by, query) => (names.has(metric) ? [{
-    title, caption, query, series: select(metric), by: targets <= 1 ? by : 'instance',
+    title, caption, query, series: select(metric),
+    ...targets <= 1 ? { by } : { each: { caption, query: query(['instance']), count: targets } },
     unit: metric.endsWith('_bytes_total') ? 'bytes/s' : 'ratio',
   }] : []);
   /** @type {(title: string, metric: string) => Plan[]} */
@@ -165,7 +169,7 @@ function hostPlans({ matchers, window, names, targets }) {
 }
 
 /**
- * A host's overview, then the job's own metrics, then those that any program has.
+ * A host's or a probe's overview, then the job's own metrics, then those that any program has.
  * @param {Metric[]} metrics @param {Matcher[]} matchers @param {string} window @param {number} targets
  */
 export function plansOf(metrics, matchers, window, targets) {
@@ -173,8 +177,8 @@ export function plansOf(metrics, matchers, window, targets) {
   const scope = { matchers: labelMatchers(matchers), window, names, targets };
   const isCreationTime = (/** @type {string} */ name) => name.endsWith('_created')
     && ['_total', '_count'].some((suffix) => scope.names.has(name.replace(/_created$/, suffix)));
-  const rank = (/** @type {Metric} */ { name }) =>
-    Number(/^(go|jvm|nodejs|process|promhttp|python|scrape)_|^up$|_info$/.test(name));
+  const rank = (/** @type {Metric} */ { name }) => (PROBES.includes(name) ? PROBES.indexOf(name) - PROBES.length
+    : Number(/^(go|jvm|nodejs|process|promhttp|python|scrape)_|^up$|_info$/.test(name)));
   const drawn = metrics.filter(({ name }) => !/^ALERTS(_FOR_STATE)?$/.test(name) && !isCreationTime(name))
     .sort((a, b) => rank(a) - rank(b));
   return [...hostPlans(scope), ...drawn.map((metric) => metricPlan(metric, scope))];

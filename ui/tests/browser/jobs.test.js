@@ -109,6 +109,7 @@ for (const count of [3, 50]) {
     assert.deepEqual(await jobs(page), [`sites: 1 of ${count} targets down`]);
     await page.getByRole('link', { name: 'sites' }).click();
     await page.getByRole('link', { name: 'down site-1', exact: true }).waitFor();
+    assert.deepEqual((await titles(page)).slice(0, 2), ['probe_success', 'probe_http_status_code']);
     const codes = await legend(page, 'probe_http_status_code');
     assert.deepEqual(codes, count === 3 ? ['site-1 503', 'site-0 200', 'site-2 200']
       : ['highest (site-1) 503', 'lowest 200']);
@@ -141,6 +142,34 @@ pageTest('a new job shows its first sample, and its graphs fill by themselves', 
   assert.deepEqual(await legend(page, 'depth'), ['last 1']);
   await write(900);
   await tile(page, 'depth').getByRole('listitem').getByText('900').waitFor();
+});
+
+pageTest('a link to a job waits for its first sample, and then follows it', async (page) => {
+  await page.goto('jobs?t=awaited&match=job="new"');
+  await page.getByText('No metric matches').waitFor();
+  for (const value of [1, 900]) {
+    const now = samples(1, () => value, { end: Date.now() / 1000 - 0.001 });
+    await node.write([{ labels: { __name__: 'depth', job: 'new' }, samples: now }], 'awaited');
+    await tile(page, 'depth').getByRole('listitem').getByText(String(value)).waitFor();
+  }
+});
+
+pageTest('a new target of an old job leaves the range alone', async (page) => {
+  const young = { labels: { __name__: 'a', job: 'old' }, samples: samples(2, () => 1, { end: Date.now() / 1000 - 1 }) };
+  await node.write([young, steady('up', { job: 'old' }, 1)], 'grown');
+  await page.goto('jobs?t=grown&match=job="old"');
+  await legend(page, 'a');
+  assert.doesNotMatch(page.url(), /from=/);
+});
+
+pageTest('a job of three minutes has its true rate', async (page) => {
+  await node.write(['up', 'orders_total'].map((name) => ({
+    labels: { __name__: name, job: 'new' },
+    samples: samples(4, (minute) => (name === 'up' ? 1 : 1e6 + 420 * minute), { end: Date.now() / 1000 - 0.001 }),
+  })), 'minutes');
+  await page.goto('?t=minutes');
+  await page.getByRole('link', { name: 'new', exact: true }).click();
+  assert.deepEqual(await legend(page, 'orders_total'), ['last 7']);
 });
 
 pageTest('a gauge that is named like a histogram has its value', async (page) => {
