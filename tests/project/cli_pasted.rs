@@ -5,11 +5,15 @@ use std::process::Command;
 use metrolith::promql::{ParseOptions, parse};
 
 fn check(config: &str, flags: &[&str]) -> (bool, String) {
+    check_as("config", config, flags)
+}
+
+fn check_as(kind: &str, config: &str, flags: &[&str]) -> (bool, String) {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("rules")).unwrap();
     std::fs::write(dir.path().join("file.yml"), config).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
-    let output = command.args(["config", "check", "file.yml"]).args(flags).current_dir(&dir).output().unwrap();
+    let output = command.args([kind, "check", "file.yml"]).args(flags).current_dir(&dir).output().unwrap();
     (output.status.success(), String::from_utf8(output.stderr).unwrap())
 }
 
@@ -23,6 +27,21 @@ fn a_configuration_error_names_the_change() {
     ] {
         let (is_valid, error) = check(config, &[]);
         assert!(!is_valid && error.contains(advice) && !error.contains("hush"), "{config}: {error}");
+    }
+}
+
+/// Prometheus and Alertmanager load such files, so they are no error.
+#[test]
+fn a_value_in_curly_quotes_gets_a_warning() {
+    for (kind, file) in [
+        ("config", "scrape_configs:\n- {job_name: a, static_configs: [{targets: [VALUE]}]}"),
+        ("rules", "groups:\n- {name: a, rules: [{alert: A, expr: up, labels: {severity: VALUE}}]}"),
+        ("alertmanager", "receivers: [{name: a}]\nroute: {receiver: a, routes: [{match: {severity: VALUE}}]}"),
+    ] {
+        for (value, is_mistake) in [("“a”", true), ("‘a’", true), ("'“a”'", false), ("a“b”", false)] {
+            let (is_valid, log) = check_as(kind, &file.replace("VALUE", value), &[]);
+            assert!(is_valid && log.contains("line 2: curly quotes") == is_mistake, "{kind}, {value}: {log}");
+        }
     }
 }
 

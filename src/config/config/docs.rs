@@ -62,7 +62,7 @@ them gives a warning, or an error if the tenant could lose samples that the flag
 As in Prometheus' `alerting` section: `alert_relabel_configs` and `alertmanagers`, each with `static_configs` or
 other [service discovery](discovery.md), `scheme`, `path_prefix`, `timeout`, `relabel_configs`,
 `alert_relabel_configs` and the settings of the [HTTP client](http-client.md). `tenants` reserves an entry for
-[some tenants](rules.md#notifications).
+[some tenants](rules.md#an-alertmanager-for-each-tenant).
 
 ## external_labels
 

@@ -194,7 +194,7 @@ fn parse_raw(text: &str, documents: &Documents) -> Result<RawConfig, String> {
     Config::sections(&mut |name, _| raw.sections.push(name));
     raw.known_keys.extend(raw.sections.iter().chain(&STRUCTURED_KEYS).map(|name| (*name).to_owned()));
     // Where the user chooses the keys, such a space is valid, and changes a name or the nesting.
-    raw.warnings.extend(find_false_space(text, 1));
+    raw.warnings.extend(find_false_space(text, 1).into_iter().chain(documents.curly_quotes()));
     if let Some(complaint) = syntax::more_documents(documents) {
         // Prometheus ignores the rest of its file. In a file for Metrolith, the rest may keep data or restrict access.
         let parsed = documents.roots.iter().flat_map(|root| root.entries()).map(|(key, _)| key);

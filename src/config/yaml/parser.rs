@@ -23,7 +23,11 @@ pub struct Documents {
     pub roots: Vec<Arc<YamlNode>>,
     /// The syntax error after the last root. Prometheus reads only the first document, so it ignores this.
     pub error: Option<String>,
+    /// The line of the first unquoted value that stands in curly quotes.
+    curly_line: Option<usize>,
 }
+
+const CURLY_QUOTES: [char; 6] = ['“', '”', '„', '‘', '’', '‚'];
 
 impl Documents {
     /// The root of the first document, unless it is empty.
@@ -34,6 +38,12 @@ impl Documents {
     /// Whether anything but empty documents follows the first one.
     pub fn has_more(&self) -> bool {
         self.error.is_some() || self.roots.iter().skip(1).any(|root| !root.is_null())
+    }
+
+    /// The warning for `severity: “page”`, as phones and word processors write it. To YAML, those quotes are text.
+    pub fn curly_quotes(&self) -> Option<String> {
+        self.curly_line
+            .map(|line| format!("line {line}: curly quotes become part of the value: use straight ones (\")"))
     }
 }
 
@@ -68,13 +78,14 @@ pub(super) fn parse_as(text: &str, dialect: Dialect) -> Result<Documents, String
 fn documents(cursor: Cursor<'_>) -> Result<Documents, String> {
     let mut scanner = Scanner::new(cursor);
     let (tokens, previous, is_standard) = (scanner.next_tokens().into_iter(), cursor.position, cursor.is_standard());
-    let (mut parser, mut roots) =
-        (Parser { scanner, tokens, previous, anchors: HashMap::new(), depth: 0, is_standard }, Vec::new());
+    let anchors = HashMap::new();
+    let mut parser = Parser { scanner, tokens, previous, anchors, depth: 0, is_standard, curly_line: None };
+    let mut roots = Vec::new();
     loop {
         match parser.document(roots.is_empty()) {
             Ok(Some(root)) => roots.push(root),
             Err(error) if roots.is_empty() => return Err(error),
-            end => return Ok(Documents { roots, error: end.err() }),
+            end => return Ok(Documents { roots, error: end.err(), curly_line: parser.curly_line }),
         }
     }
 }
@@ -89,6 +100,7 @@ struct Parser<'a> {
     anchors: HashMap<&'a str, Arc<YamlNode>>,
     depth: usize,
     is_standard: bool,
+    curly_line: Option<usize>,
 }
 
 impl<'a> Parser<'a> {
@@ -208,7 +220,12 @@ impl<'a> Parser<'a> {
             _ => return Ok(None),
         };
         Ok(Some(match start {
-            Token::Scalar(text, is_plain) => YamlKind::Scalar(text, is_plain),
+            Token::Scalar(text, is_plain) => {
+                if is_plain && text.starts_with(CURLY_QUOTES) && text.ends_with(CURLY_QUOTES) {
+                    self.curly_line.get_or_insert(self.previous.line);
+                }
+                YamlKind::Scalar(text, is_plain)
+            }
             Token::FlowList => YamlKind::List(self.flow(&Token::FlowListEnd, "',' or ']'", Self::flow_item)?),
             Token::FlowMap => YamlKind::Map(self.flow(&Token::FlowMapEnd, "',' or '}'", Self::flow_entry)?),
             Token::BlockList => {

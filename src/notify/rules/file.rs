@@ -134,7 +134,7 @@ pub fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
         return read_manifest(&documents, options);
     }
     let (mut decoder, mut validator) = (YamlDecoder::new(options.ignores_unknown), RuleValidator::new(options));
-    validator.warn_of_more(&documents);
+    validator.warn_of_syntax(&documents);
     let Some(root) = documents.first() else { return validator.finish(RuleFile::default()) };
     // Files for mimirtool and cortextool have a namespace.
     let fields = decoder.fields(root, FILE_TYPE_NAME, &options.known(&["groups"], &[&["namespace"]]));
@@ -168,7 +168,7 @@ pub fn read_posted(text: &str, options: FileOptions) -> Result<RuleFile, String>
         return Err(error);
     }
     let (mut decoder, mut validator) = (YamlDecoder::new(options.ignores_unknown), RuleValidator::new(options));
-    validator.warn_of_more(&documents);
+    validator.warn_of_syntax(&documents);
     let empty = Arc::new(YamlNode::empty_map());
     let (group, errors) = group(&mut decoder, documents.first().unwrap_or(&empty), &mut validator);
     decoder.finish()?;
@@ -298,7 +298,8 @@ impl RuleValidator {
         Self { options, errors: Vec::new(), warnings: Vec::new(), ignored: IgnoredFields::default() }
     }
 
-    fn warn_of_more(&mut self, documents: &Documents) {
+    fn warn_of_syntax(&mut self, documents: &Documents) {
+        self.warnings.extend(documents.curly_quotes());
         if documents.has_more() {
             let error = documents.error.as_ref().map(|error| format!("; after it: {error}")).unwrap_or_default();
             self.warnings.push(format!("only the first YAML document of the file is read{error}"));

@@ -162,9 +162,11 @@ struct JobLoader<'a> {
 impl JobLoader<'_> {
     fn add_file(&mut self, path: &Path) -> Result<(), Error> {
         let text = File::open(path).and_then(read_text).map_err(|e| file_error(path, e.to_string()))?;
-        let read = syntax::read(&text, |documents| Ok((jobs_of_file(documents)?, syntax::more_documents(documents))));
-        let (jobs, complaint) = read.map_err(|message| file_error(path, message))?;
-        self.warnings.extend(complaint.map(|text| format!("{}: {text}", path.display())));
+        let read = syntax::read(&text, |documents| {
+            Ok((jobs_of_file(documents)?, [syntax::more_documents(documents), documents.curly_quotes()]))
+        });
+        let (jobs, complaints) = read.map_err(|message| file_error(path, message))?;
+        self.warnings.extend(complaints.iter().flatten().map(|text| format!("{}: {text}", path.display())));
         self.add_jobs(path, jobs)
     }
 

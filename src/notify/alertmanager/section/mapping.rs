@@ -55,6 +55,9 @@ pub(crate) fn read<T>(text: &str, trust: &Trust, reader: impl FnOnce(&Section<'_
     if documents.has_more() {
         reading.borrow_mut().warnings.push("only the first YAML document is read: remove the `---` after it");
     }
+    if let Some(warning) = documents.curly_quotes() {
+        reading.borrow_mut().warnings.push(&warning);
+    }
     let value = reader(&Section::new(documents.first(), 1, trust, &reading));
     reading.into_inner().error().map_or(Ok(value), |error| Err(yaml::with_false_space(text, error)))
 }
