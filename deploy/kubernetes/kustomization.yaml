@@ -15,4 +15,4 @@ configMapGenerator:
 images:
   - name: metrolith
     newName: registry.example.org/metrolith
-    newTag: 0.2.0
+    newTag: 0.3.0
