@@ -297,6 +297,8 @@ pub(super) fn lose_shards(life: &mut Life) -> Option<()> {
     settle(life);
     let node = life.dice.among(&life.members);
     life.kill(&[node]);
+    // Another node may still be passing on the dead one's last acknowledgement.
+    life.sleep(100);
     life.model.lose_unarchived();
     life.model.in_heads.clear();
     life.model.untidy.extend(TENANTS);
