@@ -207,6 +207,12 @@ pub fn bag(dir: &TableDir, delete: u64, group: u64, content: &[u8]) -> Path {
     bags(dir, delete).join(format!("{group}-{:016x}", xxh3_64(content)))
 }
 
+/// The Raft group in the key of a bag.
+#[doc(hidden)]
+pub fn group_of_bag(key: &Path) -> Option<u64> {
+    key.filename()?.split_once('-')?.0.parse().ok()
+}
+
 #[doc(hidden)]
 pub fn is_key_of_bag(key: &Path, content: &[u8]) -> bool {
     key.filename().is_some_and(|name| name.ends_with(&format!("-{:016x}", xxh3_64(content))))

@@ -1,10 +1,12 @@
 //! Turns what a delete took from the heads into blocks, for its undo.
 //!
-//! *Invariants:* the blocks are tagged like a flush just before the delete. They are uploaded but not committed, so
-//! the sweep deletes them once the undo has copied what is missing.
+//! *Invariants:* the blocks are tagged like a flush of their shards just before the delete, so they keep their rank
+//! against an import. They are uploaded but not committed, so the sweep deletes them once the undo has copied
+//! what is missing.
 //!
 //! *Not here:* the format (`head::trash`), the commit (`undo`).
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -22,7 +24,8 @@ use crate::ingest::flush::blocks::{encode_window, files_of};
 use crate::meta::TableView;
 use crate::meta::editor::to_error;
 use crate::model::time::window_start;
-use crate::model::{BlockName, TimeRange};
+use crate::model::{BlockName, Epoch, TimeRange};
+use crate::raft::GroupId;
 use crate::store::catalog::{AddFile, Block, BlockTags, Delete};
 use crate::store::layout;
 
@@ -36,10 +39,15 @@ impl Recovery {
     /// Returns the files of the blocks. Call [`Self::wait_for_shards`] first.
     pub(super) async fn unflushed_blocks(&self, view: &TableView, delete: &Delete) -> Result<Vec<AddFile>, Error> {
         let (bucket, dir) = (&self.editor.bucket, view.table.dir());
-        let keys =
-            Vec::from_iter(bucket.sizes(&layout::bags(dir, delete.version)).await.map_err(to_error)?.into_keys());
+        let mut epochs = BTreeMap::<Epoch, Vec<Path>>::new();
+        for key in bucket.sizes(&layout::bags(dir, delete.version)).await.map_err(to_error)?.into_keys() {
+            // The shards of an ended epoch may still have had samples.
+            let shard = layout::group_of_bag(&key).and_then(|group| GroupId(group).shard());
+            epochs.entry(shard.map_or(delete.epoch, |(epoch, _)| epoch)).or_default().push(key);
+        }
+        let batches = epochs.iter().flat_map(|(epoch, keys)| keys.chunks(BAGS_PER_BLOCK).map(|keys| (*epoch, keys)));
         let (mut adds, mut count) = (Vec::new(), 0);
-        for keys in keys.chunks(BAGS_PER_BLOCK) {
+        for (epoch, keys) in Vec::from_iter(batches) {
             let reads = Vec::from_iter(keys.iter().map(|key| bucket.get(key)));
             let contents = try_join_all(reads).await.map_err(to_error)?;
             let bags: Vec<(Path, Bytes)> = keys.iter().cloned().zip(contents).collect();
@@ -55,7 +63,7 @@ impl Recovery {
             let blocks: Vec<FinishedBlock> = compute(format!("read the trash of delete {version}"), encode).await?;
             count += blocks.len();
             for block in blocks {
-                let tags = tags_of(&block, delete);
+                let tags = tags_of(&block, delete, epoch);
                 for (add, bytes) in files_of(block, &tags, self.meta().clock.now_ms()).map_err(to_error)? {
                     bucket.put(&add.file.key(dir), bytes).await.map_err(to_error)?;
                     adds.push(add);
@@ -94,9 +102,9 @@ fn read(bags: Vec<(Path, Bytes)>) -> io::Result<BagReader> {
     Ok(reader)
 }
 
-fn tags_of(block: &FinishedBlock, delete: &Delete) -> BlockTags {
+fn tags_of(block: &FinishedBlock, delete: &Delete, epoch: Epoch) -> BlockTags {
     BlockTags {
-        epoch: Some(delete.epoch),
+        epoch: Some(epoch),
         samples: block.samples,
         deletes_applied: delete.version.saturating_sub(1),
         is_rolled_up: block.samples == 0,

@@ -283,6 +283,17 @@ fn a_backup_during_a_failover_has_the_last_write() {
     Outcome::of(&format!("{before} backfill:343 write:9696! write:9863 backup:4015!"), 0).assert_faultless();
 }
 
+/// A head of an ended epoch has a value, and an import brings another for its timestamp.
+#[test]
+#[ignore = "make test-long"]
+fn undoing_a_delete_brings_back_the_value_that_had_won() {
+    let before =
+        "69 write:7707 configure:2322 foreign_commit:6098 repair_log:9865 mirror:9171 outgrow:1602 flush:7452!";
+    let conflict =
+        "write:3156 write:1913! take_over:2715 write:4660 repair_log:7212! write:2567 import_directories:5523";
+    Outcome::of(&format!("{before} {conflict} delete:6273 write:4065! undo:2327"), 0).assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
