@@ -294,6 +294,13 @@ fn undoing_a_delete_brings_back_the_value_that_had_won() {
     Outcome::of(&format!("{before} {conflict} delete:6273 write:4065! undo:2327"), 0).assert_faultless();
 }
 
+/// The tenant gains a shard between the two writes.
+#[test]
+fn a_second_value_in_a_new_epoch_loses() {
+    let first = "268 write:9568 configure:3398 replace_disk:334 mirror:8459! write:2711! backfill:1191 write:2752";
+    Outcome::of(&format!("{first} write:3683! backfill:5431 write:7650 tidy:1"), 0).assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {

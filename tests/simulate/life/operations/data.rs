@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use axum::http::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
+use super::cluster::status;
 use super::{Delete, require};
 use crate::life::{Event, Life};
 use crate::machine::{DAY, HOUR, MINUTE, SECOND, START_MS};
@@ -75,8 +76,9 @@ fn send(life: &mut Life, keys: &[Key]) -> Option<()> {
     }
     let sent_ms = life.now();
     let response = life.ask(life.any_member(), &wire::write(tenant, &values));
-    // Without the bucket, a second value may be acknowledged. The first still stays.
-    let is_unchecked = life.outage_end_ms > sent_ms && response.status() == 204;
+    // Without the bucket, or after a change of epochs, a second value may be acknowledged. The first still stays.
+    let is_unchecked = response.status() == 204
+        && (life.outage_end_ms > sent_ms || (conflicts && status(life)["epochs"].get(1).is_some()));
     if is_unchecked {
         life.model.ever.extend(values.clone());
     }
