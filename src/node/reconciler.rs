@@ -149,9 +149,11 @@ impl Reconciler {
             let caught_up = group.caught_up();
             let caught_up_count =
                 desired.replicas.keys().filter(|r| **r == group.replica() || caught_up.contains(r)).count();
-            let required =
-                if waited < self.replace_after { desired.replicas.len() } else { desired.replicas.len() / 2 + 1 };
-            caught_up_count >= required
+            // A node that has lost its disk never catches up.
+            let is_awaited =
+                |node: &&NodeId| waited < self.replace_after && !state.nodes.get(node).is_some_and(meta::Node::is_lost);
+            let awaited = desired.replicas.values().filter(is_awaited).count();
+            caught_up_count >= awaited.max(desired.replicas.len() / 2 + 1)
         };
         let bootstrapped: Vec<GroupId> =
             bootstrapping.iter().filter(is_bootstrapped).map(|(group, _)| group.id()).collect();

@@ -301,6 +301,13 @@ fn a_second_value_in_a_new_epoch_loses() {
     Outcome::of(&format!("{first} write:3683! backfill:5431 write:7650 tidy:1"), 0).assert_faultless();
 }
 
+/// The tenant gains shards while the node is down, so they have replicas on its lost disk.
+#[test]
+fn a_new_epoch_does_not_wait_for_a_lost_disk() {
+    Outcome::of("442 write:9568 configure:1774 write:7086 write:3558 mirror:2666 replace_disk:1835", 0)
+        .assert_faultless();
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
