@@ -20,7 +20,6 @@ use crate::config::Config;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::env::disk::DiskSpace;
 use crate::ingest::Ingest;
-use crate::memory::Need;
 use crate::meta::placement::copies;
 use crate::model::NodeId;
 use crate::model::time::format_timestamp;
@@ -185,7 +184,7 @@ impl LocalChecks {
         let refusal = |reason: &str| Problem::new(&kinds::WRITES_REFUSED, format!("{name} refuses {reason}."));
         if ingest.metrics.backlog_bytes.get().unsigned_abs() > ingest.config.flush.max_backlog_bytes.0 {
             found.push(refusal("all writes, because it has reached flush.max_backlog_bytes"));
-        } else if ingest.config.memory().admit(ingest.config.memory().margin() / 2, Need::Growth).is_err() {
+        } else if ingest.gate.is_short_of_memory() {
             found.push(refusal("new series, because it is close to memory_limit_bytes"));
         } else if !ingest.gate.accepts_new_series() {
             found.push(refusal("new series, because it has reached head.max_memory_bytes"));

@@ -369,16 +369,18 @@ impl Ingest {
 
     /// Updates the gate and the metrics from the heads' statistics. Returns the bytes of all heads.
     pub fn observe(&self) -> u64 {
-        let (mut series, mut samples, mut bytes, mut backlog) = (0, 0, 0, 0);
+        let (mut series, mut samples, mut bytes, mut backlog, mut largest) = (0, 0, 0, 0, 0);
         for shard in self.distributor.context.shards.all().iter() {
             let state = shard.state.lock_read();
             let stats = state.head.stats();
             series += stats.series;
+            largest = stats.series.max(largest);
             samples += stats.samples;
             bytes += stats.bytes as u64;
             let closed = state.head.windows().into_iter().filter(|w| w.state == WindowState::Closed);
             backlog += closed.map(|w| w.bytes).sum::<u64>();
         }
+        self.gate.observe_largest_head(largest);
         self.gate.observe(bytes, backlog);
         let is_under_pressure = bytes > self.flusher.options.pressure_bytes;
         self.gate.observe_history(is_under_pressure || self.flusher.history_fill() > 1.0);

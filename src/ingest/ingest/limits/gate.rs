@@ -6,11 +6,12 @@
 //!
 //! *Not here:* limits of tenants (`ingest::limits::admit`).
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::push_window::{PushWindow, Turn};
 use crate::ingest::IngestError;
+use crate::ingest::flush::lanes::SERIES_BYTES;
 use crate::ingest::metrics::Metrics;
 use crate::ingest::origin::Priority;
 use crate::ingest::shard::entry::RowKind;
@@ -36,6 +37,8 @@ pub struct Gate {
     /// What the heads may have grown by since they were observed.
     unobserved: AtomicU64,
     backlog: AtomicU64,
+    /// What pushes and new series leave free for a flush, beyond the margin.
+    flush_room: AtomicUsize,
     is_history_full: AtomicBool,
     pushes: PushWindow,
     closed: AtomicBool,
@@ -82,6 +85,7 @@ impl Gate {
             head: zero(),
             unobserved: zero(),
             backlog: zero(),
+            flush_room: AtomicUsize::new(0),
             is_history_full: AtomicBool::new(false),
             pushes: PushWindow::default(),
             closed,
@@ -98,7 +102,15 @@ impl Gate {
     /// Whether heads may create series. Above their memory limit, they accept only existing series,
     /// so that one tenant's cardinality explosion does not block the others.
     pub fn accepts_new_series(&self) -> bool {
-        self.head.load(Ordering::Relaxed) <= self.options.head_bytes && self.memory.admit(0, Need::Growth).is_ok()
+        let flush_room = self.flush_room.load(Ordering::Relaxed);
+        self.head.load(Ordering::Relaxed) <= self.options.head_bytes
+            && self.memory.admit(flush_room, Need::Growth).is_ok()
+    }
+
+    /// Whether resident memory is at or just below the level at which new series are refused.
+    #[doc(hidden)]
+    pub fn is_short_of_memory(&self) -> bool {
+        self.memory.admit(self.flush_room.load(Ordering::Relaxed) + self.memory.margin() / 2, Need::Growth).is_err()
     }
 
     /// Notes that the heads may grow by `bytes`. Returns whether they may be well past their limit by now.
@@ -139,6 +151,13 @@ impl Gate {
             "flush.max_backlog_bytes",
             "all writes are refused",
         );
+    }
+
+    /// Records the series of the largest head. Its flush cannot be refused, and on a small node it outgrows the margin.
+    pub(crate) fn observe_largest_head(&self, series: usize) {
+        let margin = self.memory.margin();
+        // Without a bound, a node with one huge shard would refuse all pushes on a mere estimate.
+        self.flush_room.store((series * SERIES_BYTES).saturating_sub(margin).min(2 * margin), Ordering::Relaxed);
     }
 
     pub(crate) fn observe_history(&self, is_full: bool) {
@@ -208,9 +227,11 @@ impl Gate {
         }
         // The other requests in flight have yet to be copied into the log and the heads.
         let others = inflight_total.saturating_sub(permit_bytes);
-        let (bytes, need) =
-            if priority == Priority::Push { (bytes + others, Need::Push) } else { (bytes, Need::Routine) };
-        self.memory.admit(bytes as usize, need).or_else(|shortage| self.reject_overloaded(shortage.into()))
+        let (bytes, need) = match priority == Priority::Push {
+            true => ((bytes + others) as usize + self.flush_room.load(Ordering::Relaxed), Need::Push),
+            false => (bytes as usize, Need::Routine),
+        };
+        self.memory.admit(bytes, need).or_else(|shortage| self.reject_overloaded(shortage.into()))
     }
 
     fn reject_overloaded<T>(&self, message: String) -> Result<T, IngestError> {
@@ -325,6 +346,19 @@ mod tests {
         assert!(gate.enter(40).is_ok() && gate.enter(41).is_err());
         drop(first);
         assert!(gate.enter(100).unwrap().grow(100).is_ok(), "a request's own body is resident already");
+    }
+
+    #[test]
+    fn pushes_and_new_series_leave_room_for_a_flush_that_outgrows_the_margin() {
+        let admits = |series, free_mib: usize| {
+            let gate = gate().within(&crate::memory::testing::with_room(free_mib << 20, Need::Push));
+            gate.observe_largest_head(series);
+            [gate.accepts_new_series(), gate.enter(1).is_ok(), gate.enter_as(Priority::Scrape, 1).is_ok()]
+        };
+        assert_eq!(admits(10_000, 31), [true, true, true], "the margin covers it");
+        assert_eq!(admits(22_000, 31), [false, true, true]);
+        assert_eq!(admits(22_000, 10), [false, false, true]);
+        assert_eq!(admits(10_000_000, 71), [true, true, true]);
     }
 
     #[test]
