@@ -24,4 +24,4 @@ use metrolith_raft::{peers, raft};
 use metrolith_recovery::recovery;
 use metrolith_scrape::{scrape, sending};
 use metrolith_transfer::transfer;
-use metrolith_wire::{env, exposition, memory, problems, proto, tls};
+use metrolith_wire::{env, exposition, problems, proto, tls};

@@ -113,10 +113,12 @@ impl Gate {
         self.memory.admit(self.flush_room.load(Ordering::Relaxed) + self.memory.margin() / 2, Need::Growth).is_err()
     }
 
-    /// Notes that the heads may grow by `bytes`. Returns whether they may be well past their limit by now.
+    /// Notes that the heads may grow by `bytes`. Returns whether they may be well past their limit by now, or their
+    /// flush past its room.
     pub(crate) fn may_overshoot(&self, bytes: usize) -> bool {
         let (limit, earlier) = (self.options.head_bytes, self.unobserved.fetch_add(bytes as u64, Ordering::Relaxed));
-        limit.checked_sub(self.head.load(Ordering::Relaxed)).is_some_and(|room| earlier > room.max(limit / 32))
+        let unnoticed = |room: u64| room.max(limit / 32).min(self.memory.margin() as u64 / 4);
+        limit.checked_sub(self.head.load(Ordering::Relaxed)).is_some_and(|room| earlier > unnoticed(room))
     }
 
     /// The size of a reserve of new series. It is small, because a replica also holds what its leaders draw from theirs.
@@ -155,9 +157,7 @@ impl Gate {
 
     /// Records the series of the largest head. Its flush cannot be refused, and on a small node it outgrows the margin.
     pub(crate) fn observe_largest_head(&self, series: usize) {
-        let margin = self.memory.margin();
-        // Without a bound, a node with one huge shard would refuse all pushes on a mere estimate.
-        self.flush_room.store((series * SERIES_BYTES).saturating_sub(margin).min(2 * margin), Ordering::Relaxed);
+        self.flush_room.store((series * SERIES_BYTES).saturating_sub(self.memory.margin()), Ordering::Relaxed);
     }
 
     pub(crate) fn observe_history(&self, is_full: bool) {
@@ -227,8 +227,10 @@ impl Gate {
         }
         // The other requests in flight have yet to be copied into the log and the heads.
         let others = inflight_total.saturating_sub(permit_bytes);
+        // Known series make no flush much larger, so a node with one huge shard must not refuse them all.
+        let flush_room = self.flush_room.load(Ordering::Relaxed).min(2 * self.memory.margin());
         let (bytes, need) = match priority == Priority::Push {
-            true => ((bytes + others) as usize + self.flush_room.load(Ordering::Relaxed), Need::Push),
+            true => ((bytes + others) as usize + flush_room, Need::Push),
             false => (bytes as usize, Need::Routine),
         };
         self.memory.admit(bytes, need).or_else(|shortage| self.reject_overloaded(shortage.into()))
@@ -358,7 +360,7 @@ mod tests {
         assert_eq!(admits(10_000, 31), [true, true, true], "the margin covers it");
         assert_eq!(admits(22_000, 31), [false, true, true]);
         assert_eq!(admits(22_000, 10), [false, false, true]);
-        assert_eq!(admits(10_000_000, 71), [true, true, true]);
+        assert_eq!(admits(100_000, 150), [false, true, true], "as a new tenant's only shard in a flood");
     }
 
     #[test]
