@@ -46,6 +46,7 @@ impl Components {
             bucket: self.bucket.clone(),
             queries: Arc::clone(&roles.queries),
             destinations: Default::default(),
+            spill_turn: Default::default(),
         };
         tasks.spawn_boxed(sending::Service::new(context, registry).run());
         Ok(scrape)

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use super::delivery::ENCODED_SAMPLE_BYTES;
 use super::queue::LedQueue;
 use crate::env::LongLock;
 use crate::head::messages::update::Change;
-use crate::head::messages::{Queue, Span};
+use crate::head::messages::{Parcel, Queue, Span};
 
 const TICK: Duration = Duration::from_secs(5);
 const SPILL_INTERVAL: Duration = Duration::from_secs(1);
@@ -126,9 +127,13 @@ async fn spill(queue: &LedQueue) -> Result<bool, String> {
     let due = queue.read(|queue| {
         let span = oldest_in_memory(queue, bytes)?;
         let parcels = queue.since(span.first).take_while(|(number, _)| *number < span.end);
-        Some((span, parcels.map(|(_, parcel)| parcel.clone()).collect()))
+        Some((span, parcels.map(|(_, parcel)| parcel.clone()).collect::<Vec<Parcel>>()))
     });
     let Some((span, parcels)) = due else { return Ok(false) };
+    // After a start, all queues spill at once. One always may, because that frees memory.
+    let samples: usize = parcels.iter().map(|parcel| parcel.samples as usize).sum();
+    let room = queue.context.config.memory().reserve_spare(samples * ENCODED_SAMPLE_BYTES);
+    let _turn = if room.is_none() { Some(queue.context.spill_turn.lock().await) } else { None };
     queue.spills().write(span, parcels, (Arc::clone(&queue.shard.state), queue.tenant.clone())).await?;
     queue.commit(Change::Spilled(span)).await.map(|()| true)
 }

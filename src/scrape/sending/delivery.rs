@@ -35,7 +35,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shards work off a backlog side by side, because receivers refuse what is an hour behind their newest sample.
 const MAX_LEAD_MS: u64 = 600_000;
 /// A sample in a request, with its share of the labels. A parcel for which there is no room waits in its queue.
-const ENCODED_SAMPLE_BYTES: usize = 128;
+pub(super) const ENCODED_SAMPLE_BYTES: usize = 128;
 
 pub(super) struct Delivery {
     queue: LedQueue,

@@ -34,6 +34,8 @@ pub struct Context {
     pub bucket: Bucket,
     pub queries: Arc<Queries>,
     pub destinations: ArcSwap<Vec<Arc<Destination>>>,
+    /// Held by the one spill that runs without spare memory.
+    pub spill_turn: tokio::sync::Mutex<()>,
 }
 
 impl Context {
