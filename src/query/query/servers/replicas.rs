@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::description::{BUILD_INFO, Description};
 use super::server::{Form, Server, failure};
@@ -182,6 +182,8 @@ pub(super) async fn in_time<T>(
     answer: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     let limit = known.server.config.remote_timeout;
+    let deadline = Instant::now() + limit;
+    let too_late = || failure(format!("no complete answer within {limit:?} (remote_timeout)"));
     let cancellation = async {
         loop {
             sleep(POLL_INTERVAL).await;
@@ -191,8 +193,12 @@ pub(super) async fn in_time<T>(
     tokio::select! {
         biased;
         e = silence(known, patience) => Err(e),
-        answer = answer => answer,
-        () = sleep(limit) => Err(failure(format!("no complete answer within {limit:?} (remote_timeout)"))),
+        // The HTTP client has the same limit, and does not name the setting.
+        answer = answer => match answer {
+            Err(e) if e.kind == Kind::Unavailable && Instant::now() >= deadline => Err(too_late()),
+            answer => answer,
+        },
+        () = sleep(limit) => Err(too_late()),
         cancelled = cancellation => cancelled,
     }
 }
