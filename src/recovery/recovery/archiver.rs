@@ -151,8 +151,9 @@ impl Recovery {
             source.objects_of_leader(group).await?.into_iter().partition(|object| object.last().is_some());
         let data_dir = std::path::absolute(&config.data_dir).ok();
         let shares_disk = source.bucket.directory().zip(data_dir).is_some_and(|(bucket, dir)| bucket.starts_with(dir));
+        let mirror = Mirror { host: &self.alerting.host, meta: self.meta(), group, source, memory: config.memory() };
         match config.archive.samples && !shares_disk {
-            true => Mirror { host: &self.alerting.host, meta: self.meta(), group, source }.update(log).await?,
+            true => mirror.update(log).await?,
             false => source.remove(group.id(), &log).await?,
         }
         let metadata = long_work::run(|| Settings::metadata_of(&shard.state.lock_read().head));

@@ -15,6 +15,7 @@ use super::versions;
 use crate::error::{Error, Kind};
 use crate::ingest::shard::drop::decode_saved;
 use crate::ingest::shard::entry::Command;
+use crate::memory::Memory;
 use crate::meta::{self, editor::to_error};
 use crate::proto::compressed::compress;
 use crate::raft::{EntryRun, Group, Host, StoredSnapshot};
@@ -22,12 +23,15 @@ use crate::recovery::messages::Entries;
 
 /// A longer chain is replaced by a snapshot, so that one request lists it.
 const MAX_CHAIN_OBJECTS: usize = 500;
+/// Two shards are archived at once, and each holds about four copies of its entries. The margin must cover them.
+const RUNS_PER_MARGIN: usize = 8;
 
 pub(super) struct Mirror<'a> {
     pub host: &'a Host,
     pub meta: &'a meta::Client,
     pub group: &'a Group,
     pub source: &'a Source,
+    pub memory: &'a Memory,
 }
 
 impl Mirror<'_> {
@@ -98,7 +102,8 @@ impl Mirror<'_> {
 
     async fn read(&self, first: u64, last: u64) -> Result<Option<EntryRun>, Error> {
         let (host, group) = (self.host.clone(), self.group.clone());
-        compute("read the log".into(), move || host.read_entries(&group, (first, last), OBJECT_BYTES)).await
+        let bytes = OBJECT_BYTES.min(self.memory.margin() / RUNS_PER_MARGIN);
+        compute("read the log".into(), move || host.read_entries(&group, (first, last), bytes)).await
     }
 
     async fn put_entries(&self, first: u64, EntryRun { commands, last }: EntryRun) -> Result<Object, Error> {

@@ -167,7 +167,7 @@ impl Recovery {
         let Some(group) = &host.group(id) else { return Ok(()) };
         let source = &self.source.sibling(group.replica());
         if id.shard().is_some() {
-            Mirror { host, meta: self.meta(), group, source }.save().await?;
+            Mirror { host, meta: self.meta(), group, source, memory: self.ingest.config.memory() }.save().await?;
         } else {
             let settings = Settings::of(&self.meta().views.current(), &self.alerting.state);
             settings.write(source, group.applied_index(), self.key()?.as_ref()).await?;
