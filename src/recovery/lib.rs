@@ -15,4 +15,4 @@ use metrolith_model::{codec, error, model};
 use metrolith_query::query;
 use metrolith_raft::{peers, raft};
 use metrolith_storage::{block, head};
-use metrolith_wire::{env, memory, problems, proto};
+use metrolith_wire::{env, problems, proto};

@@ -325,6 +325,24 @@ async fn a_cluster_comes_back_from_one_most_and_all_lost_disks() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
+async fn an_archived_value_still_wins_against_a_later_import() {
+    let (mut site, t) = (Site::start(1).await, now_ms());
+    let value = async |site: &Site| site.api().instant("first", t).await.unwrap()[0]["value"][1].clone();
+    site.write("first", t).await;
+    let (written, file) = (value(&site).await, site.dir.path().join("later.prom"));
+    std::fs::write(&file, format!("first{{series=\"0\"}} -1 {t}\n")).unwrap();
+    site.run(&format!("metrolith import --format prometheus {}", file.display())).await;
+    assert_eq!(value(&site).await, written);
+    assert_eq!(site.api().get("/api/v1/admin/archive/settings").await.unwrap().0, 200);
+    site.lose(0);
+    site.row("Every disk").await;
+    assert_eq!(value(&site).await, written);
+    site.api().compact().await;
+    assert_eq!(value(&site).await, written);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn shards_without_a_replica_come_back_from_the_archive() {
     let mut site = Site::start(3).await;
     assert!(site.try_run("metrolith cluster replication 1").await.unwrap_err().contains("--yes"));

@@ -38,9 +38,9 @@ use crate::error::{Error, Kind};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::{TableEditor, TableView, protocol};
 use crate::model::time::{DAY_MS, window_start};
-use crate::model::{BlockName, TenantId, TimeRange};
+use crate::model::{BlockName, Epoch, TenantId, TimeRange};
 use crate::store::catalog::delete::FINISHED_APP_ID;
-use crate::store::catalog::{AddFile, BlockTags, FileStats, TableChange, TableSnapshot};
+use crate::store::catalog::{AddFile, Block, BlockTags, FileStats, TableChange, TableSnapshot};
 use crate::store::layout::{
     BlockOrigin, DataFile, HOURLY, IMPORT_APP_PREFIX, RAW, import_app_id, parse_stored_kind, stored_kind_name,
 };
@@ -220,6 +220,14 @@ impl Importer<'_> {
     /// Adds the blocks to the table and marks the import as done. Succeeds without a change if it is done already.
     #[metrolith_macros::boxed]
     pub async fn commit(&self, blocks: &[ImportedBlock]) -> Result<(), Error> {
+        self.commit_from(None, blocks).await
+    }
+
+    /// Like [`Self::commit`]. Blocks that come from the lost `heads` of an epoch rank right after that epoch's flushes,
+    /// so they still win against what was imported or written later.
+    #[doc(hidden)]
+    #[metrolith_macros::boxed]
+    pub async fn commit_from(&self, heads: Option<Epoch>, blocks: &[ImportedBlock]) -> Result<(), Error> {
         for attempt in 0..MAX_ATTEMPTS {
             let view = self.editor.read_or_create(self.tenant).await?;
             let sequence =
@@ -228,8 +236,8 @@ impl Importer<'_> {
                 return self.publish(view.version()).await;
             }
             check_deletes(&view.table, sequence)?;
-            let files =
-                blocks.iter().map(|block| self.files_of(&view, sequence, block)).collect::<Result<Vec<_>, _>>()?;
+            let files = blocks.iter().map(|block| self.files_of(&view, sequence, block, heads));
+            let files = files.collect::<Result<Vec<_>, _>>()?;
             let (adds, refs): (Vec<Vec<AddFile>>, Vec<Vec<StoredFile>>) = files.into_iter().unzip();
             if attempt == 0 {
                 self.check_uploaded(refs).await?;
@@ -253,21 +261,27 @@ impl Importer<'_> {
         check_deletes(&view.table, sequence)?;
         let mut adds = Vec::new();
         for block in blocks.iter().filter(|_| sequence.is_multiple_of(2)) {
-            adds.extend(self.files_of(view, sequence, block)?.0);
+            adds.extend(self.files_of(view, sequence, block, None)?.0);
         }
         Ok(adds)
     }
 
-    /// Builds the catalog entries of a block of the import with this `sequence`. It ranks after the blocks of
-    /// `view`, so a sample that is already stored stays.
+    /// Builds the catalog entries of a block of the import with this `sequence`. Unless it comes from `heads`, it
+    /// ranks after the blocks of `view`, so a sample that is already stored stays.
     fn files_of(
         &self,
         view: &TableView,
         sequence: u64,
         block: &ImportedBlock,
+        heads: Option<Epoch>,
     ) -> Result<(Vec<AddFile>, Vec<StoredFile>), Error> {
         let (now, range) = (self.ingest.clock.now_ms(), TimeRange::new(block.min_ts, block.max_ts));
-        let rank = sequence_after(&view.state, view.table.version()).unwrap_or(now.max(0).unsigned_abs());
+        let newest = view.state.shard_map.epoch;
+        let (epoch, rank) = match heads {
+            // A new cluster uses the epochs again that never flushed.
+            Some(epoch) => (epoch.min(newest), Block::HEAD_SEQUENCE + 1),
+            None => (newest, sequence_after(&view.state, view.table.version()).unwrap_or(now.max(0).unsigned_abs())),
+        };
         let resolution = block.files.first().map_or(RAW, |file| resolution_of(&file.kind));
         let (is_rollup, start) = (resolution == HOURLY, period_start(resolution, block.min_ts));
         if block.files.iter().any(|file| resolution_of(&file.kind) != resolution)
@@ -277,7 +291,7 @@ impl Importer<'_> {
         }
         let tags = BlockTags {
             // Without an epoch, the block makes a running job of the compactor on its day start over.
-            epoch: (!is_rollup).then_some(view.state.shard_map.epoch),
+            epoch: (!is_rollup).then_some(epoch),
             // Tells queries that raw samples are missing.
             expiry_mark: is_rollup.then_some(0),
             samples: block.samples,

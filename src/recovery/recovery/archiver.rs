@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Recovery;
 use super::mirror::Mirror;
-use super::objects::{Object, chain, next_index};
+use super::objects::{Object, Source, chain, next_index};
 use crate::env::{LongLock, long_work};
 use crate::error::Error;
 use crate::ingest::shard::ingester::Shard;
@@ -53,6 +53,12 @@ impl Archived {
 }
 
 impl Recovery {
+    /// The shards that are archived at once share the memory margin.
+    pub(super) fn mirror<'a>(&'a self, group: &'a Group, source: &'a Source) -> Mirror<'a> {
+        let memory_bytes = self.ingest.config.memory().margin() / SHARDS_IN_FLIGHT;
+        Mirror { host: &self.alerting.host, meta: self.meta(), group, source, memory_bytes }
+    }
+
     pub(super) async fn keep_shards_archived(&self) {
         loop {
             let next = Instant::now() + self.ingest.config.archive.interval;
@@ -151,9 +157,8 @@ impl Recovery {
             source.objects_of_leader(group).await?.into_iter().partition(|object| object.last().is_some());
         let data_dir = std::path::absolute(&config.data_dir).ok();
         let shares_disk = source.bucket.directory().zip(data_dir).is_some_and(|(bucket, dir)| bucket.starts_with(dir));
-        let mirror = Mirror { host: &self.alerting.host, meta: self.meta(), group, source, memory: config.memory() };
         match config.archive.samples && !shares_disk {
-            true => mirror.update(log).await?,
+            true => self.mirror(group, source).update(log).await?,
             false => source.remove(group.id(), &log).await?,
         }
         let metadata = long_work::run(|| Settings::metadata_of(&shard.state.lock_read().head));

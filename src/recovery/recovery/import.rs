@@ -4,7 +4,8 @@
 //! missed, and upload each window as a block.
 //!
 //! *Invariants:* deleted samples stay deleted: the table's log has the deletes up to the registration, and later ones
-//! cover any import. Where the table has a timestamp already, its value stays.
+//! cover any import. The first value of a timestamp stays: shards of this bucket keep the rank of their epoch, and any
+//! other ranks after what the table has.
 //!
 //! *Not here:* committing an import (`ingest::import`).
 
@@ -99,9 +100,10 @@ impl Recovery {
             saved => outcome = outcome.and(saved),
         }
         let (mut windows, mut uploads) = (long_work::run(|| take_windows(&mut shard.lock_write())), Vec::new());
+        let heads = source.shares_epochs().then_some(epoch);
         for (tenant, sequence) in tenants.iter().zip(sequences) {
             let (importer, windows) = (importer(tenant), windows.remove(tenant).unwrap_or_default());
-            uploads.push(async move { self.upload(importer, sequence?, windows).await }.boxed());
+            uploads.push(async move { self.upload(importer, sequence?, heads, windows).await }.boxed());
         }
         let (mut results, mut samples) = (stream::iter(uploads).buffered(TENANTS_IN_FLIGHT).boxed(), 0);
         while let Some(result) = results.next().await {
@@ -235,7 +237,13 @@ impl Recovery {
         Ok(generation.is_some_and(|copy| start.time_ms <= copy.backup_ms.saturating_add(HOUR_MS)))
     }
 
-    async fn upload(&self, importer: Importer<'_>, sequence: Option<u64>, windows: Windows) -> Result<u64, Error> {
+    async fn upload(
+        &self,
+        importer: Importer<'_>,
+        sequence: Option<u64>,
+        heads: Option<Epoch>,
+        windows: Windows,
+    ) -> Result<u64, Error> {
         let (version, mut imported) = (self.ingest.flusher.block_version(), Vec::new());
         for window in windows {
             let Some(sequence) = sequence else { break };
@@ -260,7 +268,7 @@ impl Recovery {
                 });
             }
         }
-        importer.commit(&imported).await?;
+        importer.commit_from(heads, &imported).await?;
         Ok(imported.iter().map(|block| block.samples).sum())
     }
 }

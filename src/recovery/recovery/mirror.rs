@@ -15,7 +15,6 @@ use super::versions;
 use crate::error::{Error, Kind};
 use crate::ingest::shard::drop::decode_saved;
 use crate::ingest::shard::entry::Command;
-use crate::memory::Memory;
 use crate::meta::{self, editor::to_error};
 use crate::proto::compressed::compress;
 use crate::raft::{EntryRun, Group, Host, StoredSnapshot};
@@ -23,15 +22,16 @@ use crate::recovery::messages::Entries;
 
 /// A longer chain is replaced by a snapshot, so that one request lists it.
 const MAX_CHAIN_OBJECTS: usize = 500;
-/// Two shards are archived at once, and each holds about four copies of its entries. The margin must cover them.
-const RUNS_PER_MARGIN: usize = 8;
+/// A run of entries is read, compressed and uploaded, which holds about this many copies of it.
+const COPIES_OF_RUN: usize = 4;
 
 pub(super) struct Mirror<'a> {
     pub host: &'a Host,
     pub meta: &'a meta::Client,
     pub group: &'a Group,
     pub source: &'a Source,
-    pub memory: &'a Memory,
+    /// How much memory this shard's entries may take at once.
+    pub memory_bytes: usize,
 }
 
 impl Mirror<'_> {
@@ -102,7 +102,7 @@ impl Mirror<'_> {
 
     async fn read(&self, first: u64, last: u64) -> Result<Option<EntryRun>, Error> {
         let (host, group) = (self.host.clone(), self.group.clone());
-        let bytes = OBJECT_BYTES.min(self.memory.margin() / RUNS_PER_MARGIN);
+        let bytes = OBJECT_BYTES.min(self.memory_bytes / COPIES_OF_RUN);
         compute("read the log".into(), move || host.read_entries(&group, (first, last), bytes)).await
     }
 

@@ -29,6 +29,8 @@ pub const ARCHIVE: &str = "_metrolith/archive";
 /// The uncompressed size at which snapshots and entries are split.
 pub const OBJECT_BYTES: usize = 64 << 20;
 const DELETES_IN_FLIGHT: usize = 16;
+/// Begins the name of a source that `metrolith import` has uploaded.
+const UPLOADED: &str = "import.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Object {
@@ -155,6 +157,11 @@ impl Source {
         Self { bucket: bucket.clone(), name: name.into(), divergence: None, inventory: Arc::default() }
     }
 
+    #[doc(hidden)]
+    pub fn uploaded(bucket: &Bucket, id: u128) -> Self {
+        Self::new(bucket, format!("{UPLOADED}{id:x}"))
+    }
+
     pub(crate) async fn all(bucket: &Bucket) -> Result<Vec<Self>, Error> {
         let directories = bucket.list_directories(&ARCHIVE.into()).await.map_err(to_error)?;
         Ok(directories.iter().filter_map(Path::filename).map(|name| Self::new(bucket, name)).collect())
@@ -163,6 +170,11 @@ impl Source {
     /// Whether a running cluster has kept this source current.
     pub(super) fn is_of_cluster(&self) -> bool {
         !self.name.contains('.')
+    }
+
+    /// Whether its epochs are those of the bucket's tables. An upload may come from any cluster.
+    pub(super) fn shares_epochs(&self) -> bool {
+        self.divergence.is_none() && !self.name.starts_with(UPLOADED)
     }
 
     pub fn sibling(&self, suffix: impl fmt::Display) -> Self {

@@ -13,7 +13,6 @@ use futures::future::{BoxFuture, join_all};
 use super::archiver::Archived;
 use super::backups::BackupWatch;
 use super::key::Key;
-use super::mirror::Mirror;
 use super::objects::{Object, Source, chain};
 use super::runs::Runs;
 use crate::alerting;
@@ -167,7 +166,7 @@ impl Recovery {
         let Some(group) = &host.group(id) else { return Ok(()) };
         let source = &self.source.sibling(group.replica());
         if id.shard().is_some() {
-            Mirror { host, meta: self.meta(), group, source, memory: self.ingest.config.memory() }.save().await?;
+            self.mirror(group, source).save().await?;
         } else {
             let settings = Settings::of(&self.meta().views.current(), &self.alerting.state);
             settings.write(source, group.applied_index(), self.key()?.as_ref()).await?;

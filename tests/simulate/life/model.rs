@@ -154,8 +154,6 @@ pub(crate) struct Model {
     pub(crate) unflushed: BTreeSet<Key>,
     /// The keys that the archive may lack, with their earlier options.
     pub(crate) unarchived: BTreeMap<Key, Options>,
-    /// Imported values that have lost against an unflushed one. The archive's replay is an import too, and comes later.
-    outranked: BTreeMap<Key, Options>,
     /// The keys that are on the nodes' disks, with the time of their write, unless a reshard has flushed them since.
     pub(crate) in_heads: BTreeMap<Key, i64>,
     /// The tenants for which SQL may show deleted or repeated samples.
@@ -217,8 +215,9 @@ impl Model {
                 if !key.kind.is_timed() {
                     self.unarchived.entry(*key).or_default().insert(None);
                 }
-            } else if key.kind == Kind::Sample && self.unflushed.contains(key) {
-                self.outranked.entry(*key).or_default().extend(options.iter().filter(|option| option.is_some()));
+            } else if let Some(earlier) = self.unarchived.get_mut(key).filter(|_| key.kind == Kind::Sample) {
+                // It shows if the stored value is lost with the disks.
+                earlier.extend(options.iter().filter(|option| option.is_some()));
             }
         }
     }
@@ -243,7 +242,6 @@ impl Model {
         self.state.0.retain(|key, _| !covers(key));
         self.in_heads.retain(|key, _| !covers(key));
         self.unarchived.retain(|key, _| !covers(key));
-        self.outranked.retain(|key, _| !covers(key));
     }
 
     pub(crate) fn erase_metadata(&mut self, tenant: &str) {
@@ -300,7 +298,7 @@ impl Model {
     }
 
     pub(crate) fn lose_unarchived(&mut self) {
-        for (key, earlier) in self.unarchived.iter().chain(&self.outranked) {
+        for (key, earlier) in &self.unarchived {
             self.state.options(*key).extend(earlier);
         }
     }
@@ -316,7 +314,6 @@ impl Model {
     pub(crate) fn flush(&mut self) {
         self.unflushed.retain(|key| key.series.0 == 'w' && !self.values.contains_key(key));
         self.unarchived.retain(|key, _| self.unflushed.contains(key));
-        self.outranked.retain(|key, _| self.unflushed.contains(key));
         self.in_heads.clear();
     }
 

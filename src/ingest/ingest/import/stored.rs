@@ -44,7 +44,7 @@ impl Importer<'_> {
     pub async fn open(&self, block: &ImportedBlock) -> Result<OpenBlock, Error> {
         let view = self.editor.read_or_create(self.tenant).await?;
         let sequence = self.sequence(&view)?.ok_or_else(|| invalid(format!("import {} is not registered", self.id)))?;
-        let (_, files) = self.files_of(&view, sequence & !1, block)?;
+        let (_, files) = self.files_of(&view, sequence & !1, block, None)?;
         let footers = BlockFooters::open(Arc::clone(self.editor.bucket.store()), files).await.map_err(to_error)?;
         Ok(OpenBlock::new(&footers, &PieceCache::new(CACHE_BYTES)))
     }

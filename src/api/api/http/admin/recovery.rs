@@ -238,7 +238,7 @@ pub(super) async fn replay(
 
 fn uploaded(recovery: &Recovery, id: &str) -> Result<Source, ApiError> {
     let id = u128::from_str_radix(id, 16).map_err(|_| ApiError::parameter("id", "expected 32 hexadecimal digits"))?;
-    Ok(Source::new(&recovery.source.bucket, format!("import.{id:x}")))
+    Ok(Source::uploaded(&recovery.source.bucket, id))
 }
 
 /// A client that hangs up must not interrupt the work between its steps.
