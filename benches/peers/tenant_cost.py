@@ -1,12 +1,11 @@
 """Measures the flush and the memory of many small tenants on one node with twelve shards.
 
-The first 100 tenants make the node move small tenants to their home shards; then all tenants write and are flushed.
+The first 100 tenants warm the node up; then all tenants write and are flushed.
 
 Environment: METROLITH (see peers.py), TENANTS (2000)
 """
 
 import http.client
-import json
 import os
 import pathlib
 import re
@@ -36,8 +35,6 @@ def write(connection: http.client.HTTPConnection, tenants: int) -> None:
 
 def measure(connection: http.client.HTTPConnection, pid: int, bucket: pathlib.Path) -> dict[str, float]:
     write(connection, 100)
-    while [epoch["epoch"] for epoch in json.loads(call(connection, "GET", "cluster"))["data"]["epochs"]] != [2]:
-        time.sleep(0.5)
     idle, files = peers.resident_bytes(pid), len(list(bucket.rglob("*.parquet")))
     write(connection, TENANTS)
     in_head = (peers.resident_bytes(pid) - idle) / TENANTS / 1000
