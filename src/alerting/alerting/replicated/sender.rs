@@ -36,7 +36,7 @@ const LATE_ARRIVALS: u32 = 2;
 /// Prometheus' default batch deadline.
 const BATCH_DEADLINE_MS: i64 = 5000;
 /// A sender has stalled if its silence and its lag are both longer than usual by this.
-const STALL_MS: i64 = 2000;
+pub(in crate::alerting) const STALL_MS: i64 = 2000;
 /// After a stall the shards of a Prometheus resume one by one, each after a backoff of up to 5 s.
 const RESUME_MS: i64 = 6000;
 /// A silent sender is remembered for the longest `limits.ruler_sender_outage_tolerance`.

@@ -1,10 +1,12 @@
 //! Treats a silent sender as an outage of its own series.
 //!
 //! *Terms:* a series is *cut off* if it has the sender's labels, no stale marker, and no sample after the sender's last,
-//! or only old ones. An alert *depends* on it unless a label that its query carries differs.
+//! or only old ones. An alert *depends* on it unless a label that its query carries differs. A *stall* is a silence that
+//! has ended within the time that rules wait.
 //!
 //! *Invariants:* an alert that depends on no such series is left alone. Any other is resolved at most the tolerance late,
-//! and fires at most a minute late, or two intervals of a sender that has skipped samples.
+//! and fires at most a minute late, or two intervals of a sender that has skipped samples. A node that crashes loses its
+//! last report, which looks like a stall, so a stall cuts off only the series whose stored samples have a hole.
 //!
 //! *Not here:* outages of the cluster (`grace`), waiting (`waits`).
 
@@ -17,13 +19,14 @@ use super::queries::GroupQuerier;
 use super::trace::Trace;
 use crate::alerting::messages::Sender;
 use crate::alerting::replicated::elected::ElectedReplica;
+use crate::alerting::replicated::sender::STALL_MS;
 use crate::config::scrape::DEFAULT_INTERVAL;
 use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
 use crate::ingest::stranded::StrandedHead;
 use crate::model::cold::{ColdSort, CollectTree};
 use crate::model::time::format_time;
-use crate::model::{Labels, METRIC_NAME};
+use crate::model::{Labels, METRIC_NAME, TimeRange};
 use crate::rules::alert::Alerts;
 use crate::rules::gap::Hole;
 use crate::rules::inputs::Selector;
@@ -115,9 +118,8 @@ impl Silence {
         self.start_ms - lookback_ms..=until_ms
     }
 
-    /// Whether it has ended within the time that rules wait.
-    fn is_stall(&self) -> bool {
-        self.end_ms.is_some_and(|end_ms| end_ms - self.start_ms < MAX_LAG_MS)
+    fn stall(&self) -> Option<TimeRange> {
+        self.end_ms.filter(|end_ms| end_ms - self.start_ms < MAX_LAG_MS).map(|end| TimeRange::new(self.start_ms, end))
     }
 
     /// The hole that it has left, once it has ended.
@@ -256,7 +258,7 @@ impl Grace<'_> {
             let age_ms = self.slot - alert.active_at;
             let may_have_caused = |one: &Silence| trace.bias.adds_results && t - age_ms > one.start_ms;
             let delays = |one: &&Silence| match one.hole(t) {
-                _ if one.is_stall() => may_have_caused(one) && age_ms - self.hold_ms < MAX_LAG_MS,
+                _ if one.stall().is_some() => may_have_caused(one) && age_ms - self.hold_ms < MAX_LAG_MS,
                 None => one.is_awaited && age_ms - self.hold_ms < MAX_LAG_MS,
                 Some(hole) => may_have_caused(one) && age_ms < 2 * hole.interval_ms,
             };
@@ -285,10 +287,12 @@ impl Grace<'_> {
             let alerts = by_carried_labels(changes, selector);
             let own = Vec::from_iter(silences.iter().filter(|silence| silence.sender.may_feed(selector)));
             for (probe_ms, batch) in batches(own, t) {
-                let Some(series) = self.cut_off(selector, &batch, probe_ms, probe_ms - behind_ms).await? else {
+                let Some(mut series) = self.cut_off(selector, &batch, probe_ms, probe_ms - behind_ms).await? else {
                     changes.iter().for_each(|(alert, _)| found.entry(alert).or_default().extend(&batch));
                     continue;
                 };
+                series.retain(|(labels, _)| alerts.among(labels).next().is_some());
+                self.drop_unbroken(selector, &mut series, t).await?;
                 for (labels, silence) in &series {
                     for alert in alerts.among(labels) {
                         let known = found.entry(alert).or_default();
@@ -323,6 +327,38 @@ impl Grace<'_> {
         };
         Ok(found.map(|series| series.iter().filter_map(cut_off).collect()))
     }
+
+    /// Removes the `series` that have kept their pace through their stall. An error is transient.
+    async fn drop_unbroken(
+        &self,
+        selector: &Selector,
+        series: &mut Vec<(Labels, &Silence)>,
+        t: i64,
+    ) -> Result<(), Error> {
+        let stalls = series.iter().filter_map(|(_, silence)| silence.stall());
+        let Some(all) = stalls.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))) else {
+            return Ok(());
+        };
+        // Two earlier samples show the pace, and a later one ends the hole.
+        let interval_ms = DEFAULT_INTERVAL.as_millis() as i64 + STALL_MS;
+        let read = TimeRange::new(all.start - 2 * interval_ms, t.clamp(all.end, all.end + interval_ms));
+        let timelines = self.querier.timelines(&selector.text(), read).await?.unwrap_or_default();
+        let unnamed = |labels: &Labels| labels.to_builder().remove(METRIC_NAME).build();
+        let times: BTreeMap<Labels, Vec<i64>> =
+            timelines.into_iter().map(|line| (unnamed(&line.labels), line.times)).collect_tree();
+        series.retain(|(labels, silence)| {
+            !silence.stall().zip(times.get(labels)).is_some_and(|(stall, times)| keeps_pace(times, stall, read.end))
+        });
+        Ok(())
+    }
+}
+
+/// Whether a series, whose samples until `until_ms` have these `times`, makes no longer pause in `stall` than before it.
+fn keeps_pace(times: &[i64], stall: TimeRange, until_ms: i64) -> bool {
+    let pauses = || times.iter().zip(times.iter().skip(1).chain([&until_ms]));
+    let usual_ms = pauses().filter(|(_, to)| **to <= stall.start).map(|(from, to)| to - from).min();
+    let mut during = pauses().filter(|(from, to)| **to > stall.start && **from < stall.end);
+    usual_ms.is_some_and(|usual_ms| during.all(|(from, to)| to - from <= usual_ms + STALL_MS))
 }
 
 /// Joins the silences that can be looked at together, at a time in the second half of each.

@@ -24,6 +24,10 @@ struct Case {
     is_orderly: bool,
     /// Whether its requests show its site.
     is_labelled: bool,
+    /// Whether it has in fact never stopped, and only the reports of its requests are lost.
+    is_unreported: bool,
+    /// The time between two samples of `west`. Its sender has other series too.
+    interval: i64,
     tolerance: i64,
 }
 
@@ -34,23 +38,32 @@ const GONE: Case = Case {
     west_heals: NEVER,
     is_orderly: false,
     is_labelled: true,
+    is_unreported: false,
+    interval: 10,
     tolerance: 600,
 };
 
 impl Case {
     /// The sender of `west`, and the samples of both, after the requests at `t`.
     fn send(self, t: i64, sender: &mut Sender, source: &mut MemorySource) {
-        let mut append = |site: &str, t: i64, value: f64| {
+        let mut append = |site: &str, ms: i64, value: f64| {
             let labels = Labels::from_pairs([("__name__", "errors"), ("site", site)]);
-            source.append(&labels, t * 1000, 0, &Point::Float(value)).unwrap();
+            source.append(&labels, ms, 0, &Point::Float(value)).unwrap();
         };
-        append("east", t, t.min(self.east_heals) as f64);
+        append("east", t * 1000, t.min(self.east_heals) as f64);
         if self.is_orderly && t == STOP + 10 {
-            append("west", t, stale_nan());
+            append("west", t * 1000, stale_nan());
+        }
+        let is_due = |t: i64| (t - STOP) % self.interval == 0;
+        if self.is_unreported && t > STOP && t < self.back && is_due(t) {
+            // Real timestamps jitter.
+            append("west", t * 1000 - 1, t.min(self.west_heals) as f64);
         }
         let oldest = if t == self.back && self.has_backlog { STOP + 10 } else { t };
         for sent in (oldest..=t).step_by(10).filter(|_| t <= STOP || t >= self.back) {
-            append("west", sent, sent.min(self.west_heals) as f64);
+            if is_due(sent) {
+                append("west", sent * 1000, sent.min(self.west_heals) as f64);
+            }
             let arrival =
                 Arrival { at_ms: t * 1000, oldest_ms: sent * 1000, newest_ms: sent * 1000, lag_ms: (t - sent) * 1000 };
             if arrival.lag_ms > MAX_LAG_MS { sender.observe_backlog(arrival) } else { sender.observe(arrival) }
@@ -144,4 +157,22 @@ fn a_stall_whose_backlog_has_arrived_delays_no_true_page() {
         let case = Case { back: STOP + back, has_backlog: true, west_heals: STOP + back, ..GONE };
         assert_eq!(case.changes("rate(errors[30s]) == 0"), [format!("west+{}", back + 20)]);
     }
+}
+
+/// Fires with the first sample of `west` from 30 s after the stop on. Missing samples can fire it too.
+const UNLESS: &str = r#"errors{site="west"} unless errors < 2029"#;
+
+#[test]
+fn a_lost_report_delays_no_page() {
+    for (back, interval, page) in [(20, 10, "west+30"), (20, 30, "west+30"), (50, 60, "west+60")] {
+        let case = Case { back: STOP + back, is_unreported: true, interval, ..GONE };
+        assert_eq!(case.changes(UNLESS), [page], "{back} {interval}");
+    }
+}
+
+#[test]
+fn a_skipped_sample_delays_the_page_that_it_may_have_caused() {
+    assert_eq!(Case { back: STOP + 20, ..GONE }.changes(UNLESS), ["west+40"]);
+    let slow = Case { back: STOP + 40, interval: 30, ..GONE };
+    assert_eq!(slow.changes(r#"absent_over_time(errors{site="west"}[40s])"#), [""; 0]);
 }
