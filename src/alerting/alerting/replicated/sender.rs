@@ -163,20 +163,28 @@ impl Sender {
             && arrival.lag_ms > self.lag_ms() + STALL_MS
     }
 
-    /// Whether the backlog of the cluster's own outage, which ended at `resumed_ms`, would pass for this sender's lag.
-    pub(in crate::alerting) fn is_misled_by(&self, arrival: Arrival, resumed_ms: i64) -> bool {
+    /// What to report of an arrival, so that the cluster's own outage, which ended at `resumed_ms`, does not pass for
+    /// this sender's lag.
+    pub(in crate::alerting) fn without_outage(
+        &self,
+        arrival: Arrival,
+        resumed_ms: i64,
+        is_flapping: bool,
+    ) -> Option<Arrival> {
         // Shards elect their leaders and senders end their backoff some time after a start.
         if self.first_arrival_ms >= resumed_ms || arrival.oldest_ms >= resumed_ms + MAX_LAG_MS / 2 {
-            return false;
+            return Some(arrival);
         }
         let mut after = self.clone();
         after.observe(arrival);
-        after.lag_ms() > self.lag_ms() + STALL_MS
-    }
-
-    /// The arrival with its newest timestamp, but as if it had not been delayed.
-    pub(in crate::alerting) fn at_usual_lag(&self, arrival: Arrival) -> Arrival {
-        Arrival { lag_ms: self.lag_ms(), oldest_ms: arrival.oldest_ms.max(self.newest_ms), ..arrival }
+        let undelayed = Arrival { lag_ms: self.lag_ms(), ..arrival };
+        if after.lag_ms() > self.lag_ms() + STALL_MS {
+            // In a crash loop there may be nothing but backlogs, so they must move the watermark.
+            return is_flapping.then_some(Arrival { oldest_ms: arrival.oldest_ms.max(self.newest_ms), ..undelayed });
+        }
+        // A retry during a quick restart is too short for a stall, but as late as a request from a queue.
+        let is_prompt = !self.periods.is_empty() && !self.has_queue();
+        Some(if is_prompt && after.has_queue() { undelayed } else { arrival })
     }
 
     fn is_resuming(&self, now_ms: i64) -> bool {

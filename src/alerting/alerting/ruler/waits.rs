@@ -308,11 +308,7 @@ impl SenderWaits {
             let resumed_ms = state.available_since_ms(now_ms - slack_ms).unwrap_or(0).max(self.liveness.started_ms());
             for tenant in tenants.keys() {
                 let resumed_ms = resumed_ms.max(available_ms(tenant).unwrap_or(now_ms));
-                let amend = |sender: &Sender, arrival: Arrival| match sender.is_misled_by(arrival, resumed_ms) {
-                    // In a crash loop there may be nothing but backlogs, so they must move the watermark.
-                    true => is_flapping.then(|| sender.at_usual_lag(arrival)),
-                    false => Some(arrival),
-                };
+                let amend = |sender: &Sender, arrival: Arrival| sender.without_outage(arrival, resumed_ms, is_flapping);
                 command.reports.extend(self.local.lock().take_reports(tenant, &state.senders, are_named, &amend));
             }
             may_prune && state.senders.needs_pruning(now_ms)

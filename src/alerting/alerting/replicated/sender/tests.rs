@@ -24,10 +24,23 @@ fn wait_ms(sender: &Sender, now_ms: i64) -> i64 {
 fn the_backlogs_of_a_crash_loop_are_no_habit_of_the_sender() {
     let mut sender = named(arrival(0, 0, 0));
     (1..=100).for_each(|at| sender.observe(arrival(at, at, at)));
-    assert!(!sender.is_misled_by(arrival(115, 101, 115), ms(114)), "a first backlog counts as a stall");
-    sender.observe(arrival(115, 101, 115));
-    assert!(sender.is_misled_by(arrival(135, 116, 135), ms(134)));
-    assert!(!sender.is_misled_by(arrival(135, 116, 135), ms(80)), "the sender has stalled by itself");
+    let (first, second) = (arrival(115, 101, 115), arrival(135, 116, 135));
+    assert_eq!(sender.without_outage(first, ms(114), false), Some(first), "a first backlog counts as a stall");
+    sender.observe(first);
+    assert_eq!(sender.without_outage(second, ms(134), false), None);
+    assert_eq!(sender.without_outage(second, ms(80), false), Some(second), "the sender has stalled by itself");
+}
+
+#[test]
+fn a_retry_during_a_quick_restart_is_no_sign_of_a_queue() {
+    let wait_after = |mut sender: Sender, resumed: i64| {
+        sender.observe(sender.without_outage(arrival(51, 50, 50), ms(resumed), false).unwrap());
+        wait_ms(&sender, ms(52))
+    };
+    let steady = || prompt((5..50).step_by(5));
+    assert_eq!(wait_after(steady(), 50), MARGIN_MS);
+    assert_eq!(wait_after(steady(), 10), WARM_UP_LAG_MS, "the sender is late by itself");
+    assert_eq!(wait_after(named(arrival(46, 45, 45)), 50), WARM_UP_LAG_MS, "it has never been prompt");
 }
 
 #[test]
@@ -36,7 +49,7 @@ fn in_a_crash_loop_rules_follow_each_backlog_and_never_overtake_it() {
     (1..=100).for_each(|at| sender.observe(arrival(at, at, at)));
     for at in [120, 140, 160, 180] {
         assert_eq!(ms(at) - sender.complete_ms(ms(at), true), 19_500);
-        sender.observe(sender.at_usual_lag(arrival(at, at - 19, at)));
+        sender.observe(sender.without_outage(arrival(at, at - 19, at), ms(at - 1), true).unwrap());
         assert_eq!((ms(at) - sender.complete_ms(ms(at), true), sender.lag_ms()), (MARGIN_MS, 0));
     }
 }
