@@ -135,6 +135,15 @@ impl Sender {
     fn measure(&mut self, arrival: Arrival, pause_ms: i64) {
         let Arrival { at_ms, oldest_ms, newest_ms, lag_ms } = arrival;
         let advance_ms = oldest_ms - self.newest_ms;
+        // The node that introduced the sender measured its first pause, unaware of the requests to other nodes. The
+        // pauses of a queue vary too much to let one replace another.
+        if pause_ms > 0
+            && !self.has_queue()
+            && let [first] = &mut self.periods[..]
+            && first.start_ms == self.last_arrival_ms
+        {
+            first.max_pause_ms = pause_ms;
+        }
         if let Some(period) = self.periods.first_mut().filter(|period| at_ms < period.start_ms + PERIOD_MS) {
             period.max_lag_ms = period.max_lag_ms.max(lag_ms);
             period.min_advance_ms = period.min_advance_ms.min(advance_ms);

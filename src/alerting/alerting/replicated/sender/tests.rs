@@ -122,6 +122,14 @@ fn the_usual_pauses_of_a_sender_delay_nothing() {
 }
 
 #[test]
+fn the_pause_that_one_node_has_seen_behind_a_load_balancer_is_corrected() {
+    assert!(!prompt([15]).is_overdue(ms(30)));
+    assert!(prompt([15, 20]).is_overdue(ms(28)), "every third request had reached the first node");
+    assert!(!prompt([15, 30, 35]).is_overdue(ms(50)), "all nodes have reported the second pause");
+    assert!(!prompt([15, 100]).is_overdue(ms(115)), "a gap is no pause");
+}
+
+#[test]
 fn a_backlog_is_late_in_either_order_but_a_series_with_old_timestamps_is_not() {
     let late_from = |requests: &[(i64, i64)]| {
         let mut sender = prompt(1..=100);
