@@ -108,12 +108,14 @@ impl Silence {
     }
 
     /// The times at which the last sample of a series that it has cut off may lie. Queries had lost sight of an older
-    /// series before, and one that has not reached `current_ms` may still be catching up.
-    fn last_samples(&self, lookback_ms: i64, current_ms: i64) -> RangeInclusive<i64> {
+    /// series before, and one that is `behind_ms` at `probe_ms` may still be catching up.
+    fn last_samples(&self, lookback_ms: i64, probe_ms: i64, behind_ms: i64) -> RangeInclusive<i64> {
+        // The request that was stuck may have been stored after all, even if no report tells of it yet.
+        let overdue_ms = self.sender.overdue_after_ms();
+        let stuck_ms = self.start_ms + overdue_ms;
         let until_ms = match self.end_ms {
-            None => self.start_ms.max(current_ms),
-            // The request that was stuck may have arrived after all.
-            Some(end_ms) => self.start_ms.midpoint(end_ms).min(self.start_ms + self.sender.overdue_after_ms()),
+            None => stuck_ms.min(probe_ms - overdue_ms).max(self.start_ms).max(probe_ms - behind_ms),
+            Some(end_ms) => stuck_ms.min(self.start_ms.midpoint(end_ms)),
         };
         self.start_ms - lookback_ms..=until_ms
     }
@@ -287,7 +289,7 @@ impl Grace<'_> {
             let alerts = by_carried_labels(changes, selector);
             let own = Vec::from_iter(silences.iter().filter(|silence| silence.sender.may_feed(selector)));
             for (probe_ms, batch) in batches(own, t) {
-                let Some(mut series) = self.cut_off(selector, &batch, probe_ms, probe_ms - behind_ms).await? else {
+                let Some(mut series) = self.cut_off(selector, &batch, probe_ms, behind_ms).await? else {
                     changes.iter().for_each(|(alert, _)| found.entry(alert).or_default().extend(&batch));
                     continue;
                 };
@@ -312,9 +314,9 @@ impl Grace<'_> {
         selector: &Selector,
         silences: &[&'s Silence],
         probe_ms: i64,
-        current_ms: i64,
+        behind_ms: i64,
     ) -> Result<Option<Vec<(Labels, &'s Silence)>>, Error> {
-        let alive = |one: &Silence| one.last_samples(self.lookback_ms, current_ms);
+        let alive = |one: &Silence| one.last_samples(self.lookback_ms, probe_ms, behind_ms);
         let from_ms = silences.iter().map(|one| *alive(one).start()).min().unwrap_or(probe_ms);
         let until_ms = silences.iter().map(|one| *alive(one).end()).max().unwrap_or(probe_ms);
         let found = self.querier.last_times(&selector.text(), from_ms..=until_ms, probe_ms).await?;

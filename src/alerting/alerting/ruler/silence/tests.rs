@@ -17,6 +17,8 @@ struct Case {
     /// When the sender of the site `west` returns.
     back: i64,
     has_backlog: bool,
+    /// Whether it keeps only the request that was stuck.
+    has_stuck_request: bool,
     /// When the errors of each site end.
     east_heals: i64,
     west_heals: i64,
@@ -34,6 +36,7 @@ struct Case {
 const GONE: Case = Case {
     back: NEVER,
     has_backlog: false,
+    has_stuck_request: false,
     east_heals: NEVER,
     west_heals: NEVER,
     is_orderly: false,
@@ -60,7 +63,8 @@ impl Case {
             append("west", t * 1000 - 1, t.min(self.west_heals) as f64);
         }
         let oldest = if t == self.back && self.has_backlog { STOP + 10 } else { t };
-        for sent in (oldest..=t).step_by(10).filter(|_| t <= STOP || t >= self.back) {
+        let stuck = (t == self.back && self.has_stuck_request).then_some(STOP + 10);
+        for sent in stuck.into_iter().chain((oldest..=t).step_by(10)).filter(|_| t <= STOP || t >= self.back) {
             if is_due(sent) {
                 append("west", sent * 1000, sent.min(self.west_heals) as f64);
             }
@@ -168,6 +172,8 @@ fn a_lost_report_delays_no_page() {
         let case = Case { back: STOP + back, is_unreported: true, interval, ..GONE };
         assert_eq!(case.changes(UNLESS), [page], "{back} {interval}");
     }
+    let overdue = Case { back: STOP + 20, is_unreported: true, ..GONE };
+    assert_eq!(overdue.changes(&UNLESS.replace("2029", "2019")), ["west+20"], "the next report is not there yet");
 }
 
 #[test]
@@ -175,4 +181,10 @@ fn a_skipped_sample_delays_the_page_that_it_may_have_caused() {
     assert_eq!(Case { back: STOP + 20, ..GONE }.changes(UNLESS), ["west+40"]);
     let slow = Case { back: STOP + 40, interval: 30, ..GONE };
     assert_eq!(slow.changes(r#"absent_over_time(errors{site="west"}[40s])"#), [""; 0]);
+}
+
+#[test]
+fn a_stuck_request_that_is_stored_but_not_reported_yet_raises_no_page() {
+    let case = Case { back: STOP + 50, has_stuck_request: true, ..GONE };
+    assert_eq!(case.changes("count_over_time(errors[45s]) < 3"), [""; 0]);
 }
