@@ -2,7 +2,8 @@
  * Completion and hover for the editor.
  *
  * *Invariants:* names are searched on the node, `LIMIT` at a time, never loaded as a whole; foreign text becomes text
- * nodes only; a failed call is shown in place of the suggestions.
+ * nodes only; a failed call is shown in place of the suggestions. Enter accepts a suggestion, so no list opens by
+ * itself where a query may be finished.
  * *Not here:* the editor's set-up (codemirror.js).
  */
 
@@ -18,6 +19,8 @@ import { escapeWithin, labelName, selector, tokenize } from '../core/promql.js';
 /** @typedef {import('./field.js').QueryFieldProps} Props */
 
 const LIMIT = 100;
+/** Text that calls for more: nothing, an opening bracket, a comma or an open range. */
+const UNFINISHED = /(^|[({,])\s*$|\[[^\]]*$/;
 const OPERATORS = { [EqlSingle]: '=', [Neq]: '!=', [EqlRegex]: '=~', [NeqRegex]: '!~' };
 /** @type {Record<string, string>} */
 const TYPE_NAMES = { vector: 'instant vector', matrix: 'range vector', scalar: 'scalar', string: 'string' };
@@ -119,6 +122,10 @@ export async function complete(context, props) {
     if (!inString && /^(?![\d.]).*[^\w:]/.test(prefix)) return await completeUnquoted(context, prefix, remote);
     const result = await new HybridComplete(remote).promQL(context);
     if (!result) return null;
+    const isAsked = context.explicit || inString || UNFINISHED.test(context.state.sliceDoc(0, context.pos));
+    if (result.from >= context.pos && !isAsked) return null;
+    // Prometheus' range ends before a closing bracket, even if the cursor is behind it.
+    const to = Math.max(result.to ?? 0, context.pos);
     const isLabel = /Label/.test(`${node.name} ${node.parent?.name}`);
     const mark = context.state.sliceDoc(node.from, node.from + 1);
     const options = result.options.map((option) => (inString && option.type === 'text'
@@ -127,7 +134,7 @@ export async function complete(context, props) {
     const recent = prefix.length < context.state.doc.length ? [] : (props.recent?.() ?? [])
       .filter((query) => query !== prefix).map((label) => ({ label, detail: 'recent', boost: prefix ? -99 : 99 }));
     // Without `validFor`, the node is searched again as the prefix grows.
-    return { from: result.from, to: result.to, options: [...options, ...recent] };
+    return { from: result.from, to, options: [...options, ...recent] };
   } catch (error) {
     if (controller.signal.aborted) return null;
     const label = `No suggestions: ${/** @type {Error} */ (error).message}`;

@@ -194,6 +194,22 @@ pageTest('Enter runs a name that is typed out, and completion quotes and escapes
   }
 });
 
+pageTest('Enter runs a finished query that was typed with pauses', async (page) => {
+  const labels = { __name__: 'up', job: 'api', mode: 'idle' };
+  await node.write([{ labels, samples: samples(5, () => 1, { end: END }) }], 'typed');
+  for (const query of [
+    'sum(up)', 'sum(up) by (job)', 'sum by (mode) (rate(up[5m]))', 'up{job="api"}', 'up offset 60',
+  ]) {
+    await open(page, [], { t: 'typed' });
+    await page.locator('.cm-content').pressSequentially(query, { delay: 120 });
+    // Time for a list to open and to take keys. The outcome must be the same after any pause.
+    await page.waitForTimeout(600);
+    await page.keyboard.press('Enter');
+    assert.equal(await page.locator('.cm-content').innerText(), query);
+    await page.getByText('1 series ·').waitFor();
+  }
+});
+
 pageTest('dragging zooms, the legend chooses series, and Back undoes a run', async (page) => {
   await open(page, [REQUESTS]);
   await page.getByRole('button', { name: '/cart' }).click();
