@@ -54,6 +54,7 @@ mod startup;
 mod stateless;
 mod successor;
 pub(crate) mod survivor;
+pub(crate) mod trust;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -218,18 +219,26 @@ async fn listen(
     Ok((startup_router, stop, spawn(server), bound))
 }
 
-/// Reads the certificates for connections between nodes, and follows their files.
-async fn open_peer_tls(
+/// Reads the web configuration and the credentials for other nodes. Fails before it changes any state of the node.
+async fn open_access(
     config: &Config,
     clock: &Arc<dyn Clock>,
     root: &mut telemetry::RootRegistry,
-    background: &mut JoinSet<()>,
-) -> anyhow::Result<Option<Tls>> {
-    let tls = Tls::open(&config.grpc_tls, Arc::clone(clock), root.modules()).await?;
-    if let Some(tls) = tls.clone() {
-        background.spawn_boxed(tls.watch());
-    }
-    Ok(tls)
+) -> anyhow::Result<(WebConfig, Tls)> {
+    let web = WebConfig::start(config, is_data_dir(&config.data_dir), root.modules()).await;
+    let web = web.map_err(invalid_web_config)?;
+    let tls = trust::check(config, &web, Arc::clone(clock), root.modules()).await?;
+    trust::resume(config, &tls).await?;
+    Ok((web, tls))
+}
+
+/// Keeps who may connect in step with the files and with the cluster.
+async fn follow_access(components: &Components, web: &WebConfig, background: &mut JoinSet<()>) -> anyhow::Result<()> {
+    let (data_dir, meta) = (&components.config.data_dir, &components.meta);
+    web.remember_in(data_dir, &meta.views.current()).await.map_err(invalid_web_config)?;
+    background.spawn_boxed(web.clone().share_restrictions(meta.clone()));
+    background.spawn_boxed(trust::follow(data_dir.as_path().into(), web.clone(), meta.clone()));
+    Ok(())
 }
 
 fn with_extensions(routes: Router, scrape: &Arc<scrape::Manager>, dispatcher: Option<&Arc<Dispatcher>>) -> Router {
@@ -352,12 +361,13 @@ impl RunningNode {
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
         let is_new = !config.data_dir.join(startup::RAFT_DIR).exists();
         Key::read(&config.archive.key_file).map_err(|e| PermanentFailure(e.to_string()))?;
-        let web = WebConfig::start(&config.web_config_file, root.modules()).await.map_err(invalid_web_config)?;
+        let (web, tls) = open_access(&config, &clock, &mut root).await?;
         let (startup_router, stop_http, http, address) = listen(&config, web.clone()).await?;
         let (metrics, mut background, rejection) = (Metrics::register(root.modules()), JoinSet::new(), Arc::default());
-        let tls = open_peer_tls(&config, &clock, &mut root, &mut background).await?;
+        background.spawn_boxed(tls.clone().watch());
         let components = Components::open(config, clock, metrics, tls, Arc::clone(&rejection), &mut background).await?;
         let components = Components { import, ..components };
+        follow_access(&components, &web, &mut background).await?;
         let rollback_check = components.begin_rollback_check(&rejection, &mut background).await?;
         components.start_clock_sync(cluster_clock, &mut background);
         let Storage { roles, cache, recovery, had_bucket } =

@@ -9,14 +9,14 @@ use prometheus_client::registry::Registry;
 
 use crate::alerting::Metrics;
 use crate::alerting::ruler::rule_files::RuleFiles;
-use crate::api::http::WebConfig;
+use crate::api::http::{WebConfig, WebError};
 use crate::config::scrape::Jobs;
 use crate::config::{self, Config, LiveConfig, docs, environment};
 use crate::discovery::check_files;
 use crate::env::SystemClock;
 use crate::env::work::WaitFor;
 use crate::model::NodeId;
-use crate::peers::tls::Tls;
+use crate::node::{is_data_dir, trust};
 use crate::store::Bucket;
 use crate::{operator, yaml};
 
@@ -50,11 +50,21 @@ enum Command {
     Docs,
 }
 
-/// Opens the certificates for traffic between nodes, as `serve` does.
-fn check_grpc_tls(config: &Config) -> anyhow::Result<()> {
+/// Reads the web configuration and the credentials for other nodes, as `serve` does.
+fn check_access(config: &Config) -> anyhow::Result<()> {
+    let invalid = |e: WebError| config::Error::InvalidSetting { key: "web_config_file".into(), message: e.to_string() };
+    let (web, doubts) = WebConfig::check(config, is_data_dir(&config.data_dir)).map_err(invalid)?;
+    for doubt in doubts {
+        eprintln!("warning: a node that is upgraded from 0.3.0 or earlier does not start: {doubt}");
+    }
     let (clock, mut registry) = (Arc::new(SystemClock::new()), Registry::default());
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-    runtime.wait_for(Tls::open(&config.grpc_tls, clock, &mut registry))?;
+    let tls = runtime.wait_for(trust::check(config, &web, clock, &mut registry))?;
+    // Only the log knows the members, and a running node has it open.
+    if web.authenticates_clients() && !tls.has_credentials() && !trust::is_sealed(&config.data_dir) {
+        let steps = trust::HOW_TO_SET_A_SECRET;
+        eprintln!("warning: with logins, this node starts only as a single node. If its cluster has others, {steps}");
+    }
     Ok(())
 }
 
@@ -65,12 +75,7 @@ fn check_named_files(config: &Config) -> anyhow::Result<()> {
     if !bucket.is_empty() && !bucket.starts_with("file://") {
         Bucket::open(bucket).map_err(|e| invalid("bucket", e.to_string()))?;
     }
-    let web = WebConfig::open(&config.web_config_file);
-    let web = web.map_err(|e| invalid("web_config_file", e.to_string()))?;
-    for problem in web.status().problems(config) {
-        eprintln!("warning: {} {}", problem.text, problem.kind.action);
-    }
-    check_grpc_tls(config)?;
+    check_access(config)?;
     let jobs = Jobs::of(config);
     let mut lists = jobs.iter().flat_map(|job| &job.file_sd_configs);
     lists.try_for_each(check_files).map_err(|reason| invalid("file_sd_configs", reason))?;

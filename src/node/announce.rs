@@ -19,6 +19,7 @@ use super::identity::NodeIdentity;
 use super::{joining, startup};
 use crate::config::LiveConfig;
 use crate::meta::capacity::with_head_bytes;
+use crate::meta::credentials::with_credentials;
 use crate::meta::roles::with_roles;
 use crate::meta::{self, Command, JoinDetails, MetaReply, State, admission, protocol};
 use crate::proto::v1::JoinRequest;
@@ -99,7 +100,7 @@ impl Announcer {
             protocol::announced_version_at(state.protocol_level()),
             self.config.head.max_memory_bytes.0,
         );
-        with_roles(version, self.me.roles(self.config.role_set))
+        with_roles(with_credentials(version, &self.config), self.me.roles(self.config.role_set))
     }
 
     fn is_up_to_date(&self, state: &State) -> bool {

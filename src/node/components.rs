@@ -28,7 +28,7 @@ use super::reconciler::Reconciler;
 use super::replacement::ReplacementNode;
 use super::replicas::ReplicaManager;
 use super::startup::{self, GrpcSocket};
-use super::{amnesia, background, bucket};
+use super::{amnesia, background, bucket, trust};
 use crate::alerting;
 use crate::api::grpc;
 use crate::api::http::{ProcessInfo, Readiness};
@@ -172,7 +172,7 @@ impl Components {
         config: LiveConfig,
         clock: Arc<dyn Clock>,
         metrics: Metrics,
-        tls: Option<Tls>,
+        tls: Tls,
         rejection_reason: Arc<SetOnce<String>>,
         background: &mut JoinSet<()>,
     ) -> anyhow::Result<Self> {
@@ -193,6 +193,7 @@ impl Components {
         let options = HostOptions::new(log_dir, startup::node_of(identity.as_ref()));
         let host = open_log(&config, options, &peers, Arc::clone(&clock), &metrics).await?;
         let (group, views) = startup::start_meta(&host, identity.as_ref()).await?;
+        trust::check_members(&peers.tls(), &group, &views.current())?;
         let me = match identity {
             Some(me) => me,
             None => {

@@ -17,7 +17,7 @@ use super::identity::NodeIdentity;
 use crate::env::Backoff;
 use crate::meta::admission::STATELESS_JOIN;
 use crate::model::NodeId;
-use crate::peers::Peers;
+use crate::peers::{self, Peers};
 use crate::proto::v1::failure::Kind;
 use crate::proto::v1::{JoinReply, JoinRequest};
 use crate::raft::ReplicaId;
@@ -33,6 +33,8 @@ pub(super) struct JoinedCluster {
     pub identity: NodeIdentity,
     /// The gRPC addresses of the cluster's nodes.
     pub nodes: Vec<(NodeId, String)>,
+    /// Some of them do not authenticate.
+    pub allows_plain: bool,
 }
 
 /// Tries the addresses in turn until one accepts or rejects the request.
@@ -104,6 +106,11 @@ async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> an
         Ok(Err(status)) if status.message().contains("invalid compression flag") => {
             return Ok(JoinOutcome::Retry("it speaks HTTP, not gRPC: name the other node's `grpc` address".to_owned()));
         }
+        Ok(Err(status)) if hangs_up_on_strangers(peers, address, &status).await => {
+            let reason = "it closes the connection. If that node has logins, a secret or grpc_tls, give both nodes the same \
+                          cluster_secret_file, or grpc_tls (docs/security.md#between-nodes)";
+            return Ok(JoinOutcome::Retry(reason.to_owned()));
+        }
         Ok(Err(status)) => return Ok(JoinOutcome::Retry(status.message().to_owned())),
         Ok(Ok(reply)) => reply.into_inner(),
     };
@@ -119,11 +126,19 @@ async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> an
     })
 }
 
+/// Whether a request without credentials has failed in the transport, although the port is open.
+async fn hangs_up_on_strangers(peers: &Peers, address: &str, status: &tonic::Status) -> bool {
+    !peers.tls().has_credentials()
+        && std::error::Error::source(status).is_some()
+        && peers::check_listening(address, REQUEST_TIMEOUT).await.is_ok()
+}
+
 fn parse_join_reply(reply: JoinReply) -> anyhow::Result<JoinedCluster> {
     if reply.node == 0 || reply.cluster.is_empty() || reply.meta_replica == 0 {
         bail!("the join response has no node id: does the cluster run a different release?");
     }
     let (node, replica) = (NodeId(reply.node), ReplicaId(reply.meta_replica));
     let nodes = reply.nodes.into_iter().map(|address| (NodeId(address.node), address.grpc)).collect();
-    Ok(JoinedCluster { identity: NodeIdentity::new(reply.cluster, node, replica, reply.bucket), nodes })
+    let identity = NodeIdentity::new(reply.cluster, node, replica, reply.bucket);
+    Ok(JoinedCluster { identity, nodes, allows_plain: reply.allows_plain })
 }

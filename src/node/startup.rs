@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use futures::stream::{BoxStream, StreamExt, TryStreamExt};
+use futures::stream::{BoxStream, StreamExt};
 use tokio::net::TcpListener;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
@@ -34,7 +34,7 @@ use super::announce::REJOIN_HINT;
 use super::bootstrap::{self, JoinList};
 use super::components::SCHEMA_VERSION;
 use super::identity::NodeIdentity;
-use super::{PermanentFailure, amnesia, bucket, joining};
+use super::{PermanentFailure, amnesia, bucket, joining, trust};
 use crate::api::http::StartupRouter;
 use crate::block::Scratch;
 use crate::config::Config;
@@ -42,6 +42,7 @@ use crate::env::machine::{self, Machine};
 use crate::env::{Clock, Rng, SystemDisk, SystemRng};
 use crate::meta::amendment::Amendment;
 use crate::meta::capacity::with_head_bytes;
+use crate::meta::credentials::with_credentials;
 use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
 use crate::model::NodeId;
 use crate::peers::tls::{PeerConnection, Tls};
@@ -68,14 +69,14 @@ enum Listener {
 pub(super) struct GrpcSocket {
     listener: Listener,
     /// Authenticates connecting nodes.
-    tls: Option<Tls>,
+    tls: Tls,
     /// The address advertised to other nodes.
     pub address: String,
 }
 
 impl GrpcSocket {
     /// Binds the gRPC socket.
-    pub(super) async fn open(config: &Config, tls: Option<Tls>) -> anyhow::Result<Self> {
+    pub(super) async fn open(config: &Config, tls: Tls) -> anyhow::Result<Self> {
         if let Some(machine) = machine::current() {
             return Ok(Self {
                 listener: Listener::Simulated(machine, config.grpc),
@@ -111,10 +112,9 @@ impl GrpcSocket {
     pub(super) async fn serve(self, server: Router, is_temporary: bool) -> Result<(), tonic::transport::Error> {
         let accept = |tcp: TcpListener| TcpIncoming::from(tcp).with_nodelay(Some(true));
         // One type for both kinds of connection, because tonic compiles its server once per type.
-        let incoming: BoxStream<'static, std::io::Result<PeerConnection>> = match (self.listener, self.tls) {
-            (Listener::Tcp(tcp), Some(tls)) => tls.incoming(accept(tcp)).boxed(),
-            (Listener::Tcp(tcp), None) => accept(tcp).map_ok(PeerConnection::plain).boxed(),
-            (Listener::Simulated(machine, address), _) => {
+        let incoming: BoxStream<'static, std::io::Result<PeerConnection>> = match self.listener {
+            Listener::Tcp(tcp) => self.tls.incoming(accept(tcp)).boxed(),
+            Listener::Simulated(machine, address) => {
                 machine.listen(address).map(PeerConnection::simulated).map(Ok).boxed()
             }
         };
@@ -183,6 +183,9 @@ pub(super) async fn identify(
         NodeIdentity::remove(&config.data_dir)?;
         return Ok(None);
     };
+    if joined.allows_plain {
+        trust::join_unsealed(config, &peers.tls()).await?;
+    }
     joined.identity.is_stateless = provisional.is_stateless;
     joined.identity.write(&config.data_dir)?;
     for (node, address) in joined.nodes {
@@ -194,7 +197,7 @@ pub(super) async fn identify(
 
 /// The version that a node announces before it knows the level of its cluster.
 fn first_version(config: &Config) -> String {
-    with_head_bytes(protocol::announced_version(), config.head.max_memory_bytes.0)
+    with_credentials(with_head_bytes(protocol::announced_version(), config.head.max_memory_bytes.0), config)
 }
 
 /// Builds the join request that describes this node, except for its version.
@@ -432,11 +435,14 @@ mod tests {
     #[tokio::test]
     async fn a_joining_node_must_advertise_a_reachable_address() {
         let mut config = Config { grpc: "0.0.0.0:0".parse().unwrap(), ..Config::default() };
-        assert!(GrpcSocket::open(&config, None).await.unwrap().address.starts_with("0.0.0.0:"), "fine without join");
+        assert!(
+            GrpcSocket::open(&config, Tls::default()).await.unwrap().address.starts_with("0.0.0.0:"),
+            "fine without join"
+        );
         config.join = "n0:9095".to_owned();
-        let error = GrpcSocket::open(&config, None).await.err().unwrap().to_string();
+        let error = GrpcSocket::open(&config, Tls::default()).await.err().unwrap().to_string();
         assert!(error.starts_with("setting grpc_advertise: other nodes cannot reach 0.0.0.0:"), "{error}");
         config.grpc_advertise = "n1:9095".to_owned();
-        assert_eq!(GrpcSocket::open(&config, None).await.unwrap().address, "n1:9095");
+        assert_eq!(GrpcSocket::open(&config, Tls::default()).await.unwrap().address, "n1:9095");
     }
 }

@@ -38,7 +38,8 @@ async fn roles_and_tenants_restrict_access() {
         "basic_auth_users: {{root: '{hash}', reader: '{hash}', pusher: '{hash}', owner: '{hash}', former: '{hash}'}}\n\
          bearer_tokens: {{sender: {token}}}\nhttp_server_config:\n  headers: \
          {{X-Frame-Options: deny}}\naccess:\n  reader: {{tenants: [a, b], roles: [read]}}\n  sender: {{tenants: [a], roles: [write]}}\n  \
-         pusher: {{roles: [write]}}\n  owner: {{tenants: [a], roles: [admin]}}\n  former: {{tenants: []}}\n"
+         pusher: {{roles: [write], all_tenants: true}}\n  owner: {{tenants: [a], roles: [admin]}}\n  \
+         former: {{tenants: [], roles: [read, write]}}\n  root: {{roles: [read, write, admin], all_tenants: true}}\n"
     );
     let node = start(dir.path(), &text).await;
     let (root, reader) = (basic("root", "a:secret"), basic("reader", "a:secret"));
@@ -86,6 +87,9 @@ async fn roles_and_tenants_restrict_access() {
         (&pusher, "", "DELETE", "/api/v1/admin/tenants/a/limits", 403),
         (&root, "", "GET", "/api/v1/admin/tenants/a/limits", 200),
         (&owner, "b", "POST", "/api/v1/admin/deletes", 403),
+        (&owner, "a", "POST", "/api/v1/admin/cluster/replication?copies=1", 403),
+        (&owner, "a", "POST", "/api/v1/admin/flush", 403),
+        (&owner, "a", "POST", "/-/reload", 403),
         (&reader, "a", "GET", "/api/v1/status/settings/differences", 403),
         (&reader, "c", "GET", "/api/v1/status/top_queries", 403),
         (&reader, "c", "GET", "/api/v1/targets", 403),
@@ -211,7 +215,7 @@ fn an_invalid_web_config_is_rejected_with_the_reason() {
     for (text, expected) in [
         ("basic_auth_users: {a: secret}", "basic_auth_users.a: expected a bcrypt hash"),
         ("bearer_tokens: {a: secret}", "bearer_tokens.a: expected the SHA-256 of the token"),
-        ("access: {a: {roles: [read]}}", "access.a: there is no user and no token of this name"),
+        ("access: {a: {roles: [read]}}", "there is no user and no token"),
         ("tls_server_config: {cert_file: c, key_file: k}", "tls_server_config.cert_file: "),
         ("tls_server_config: {cipher_suites: [A]}", "cipher_suites"),
         ("rate_limit: {interval: 1d}", "rate_limit.interval"),
@@ -246,12 +250,13 @@ async fn a_reload_applies_the_web_configuration_or_says_why_not() {
     let (node, ada) = (start(dir.path(), &users).await, basic("ada", "secret"));
     let events = node.client.get(format!("{}/api/v1/events", node.url)).header(AUTHORIZATION, &ada);
     let events = events.timeout(Duration::from_secs(120)).send().await.unwrap();
-    for (access, status, message, ada_status) in [
-        ("access: {", 500, "web.yml", 200),
-        ("access: {ada: {roles: [write]}}", 200, "Reloaded", 403),
-        ("", 500, "access.ada.roles", 403),
+    for (entry, status, message, ada_status) in [
+        ("{", 500, "web.yml", 200),
+        ("ada: {roles: [write], all_tenants: true}", 200, "Reloaded", 403),
+        ("", 500, "access.ada is missing", 403),
     ] {
-        std::fs::write(dir.path().join("web.yml"), users.clone() + access).unwrap();
+        let access = format!("access: {{root: {{roles: [read, admin], all_tenants: true}}, {entry}}}");
+        std::fs::write(dir.path().join("web.yml"), users.clone() + &access).unwrap();
         let reply = request_as(&node, &root, "", "POST", "/-/reload").await;
         assert!(reply.status == status && reply.body.contains(message), "{reply:?}");
         assert_eq!(request_as(&node, &ada, "", "GET", "/api/v1/query?query=1").await.status, ada_status);
@@ -269,7 +274,8 @@ async fn a_reload_applies_the_web_configuration_or_says_why_not() {
 async fn the_role_push_only_sends_samples() {
     let dir = tempfile::tempdir().unwrap();
     let hash = bcrypt::hash("secret", 4).unwrap();
-    let text = format!("basic_auth_users: {{ada: '{hash}'}}\naccess: {{ada: {{roles: [push]}}}}\n");
+    let text =
+        format!("basic_auth_users: {{ada: '{hash}'}}\naccess: {{ada: {{roles: [push], tenants: [anonymous]}}}}\n");
     let (node, login) = (start(dir.path(), &text).await, basic("ada", "secret"));
     for (path, status) in [
         // The 400 for the empty body shows that the request was authorised.

@@ -72,12 +72,12 @@ pub(super) fn operations() -> Vec<(String, String)> {
 /// Each role has a caller of its name, `owner` has all roles for tenant `a`, and `pair` has two tenants. A token equals
 /// its name.
 async fn start(dir: &Path) -> TestNode {
-    let mut web = json!({"access": {"owner": {"roles": ROLES, "tenants": ["a"]}, "pair": {"tenants": ["a", "b"]}}});
+    let mut web = json!({"access": {"owner": {"roles": ROLES, "tenants": ["a"]}, "pair": {"roles": ["read", "write"], "tenants": ["a", "b"]}}});
     for name in ROLES.into_iter().chain(["owner", "pair"]) {
         web["bearer_tokens"][name] =
             Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect::<String>().into();
     }
-    ROLES.iter().for_each(|role| web["access"][role] = json!({"roles": [role]}));
+    ROLES.iter().for_each(|role| web["access"][role] = json!({"roles": [role], "all_tenants": true}));
     let file = dir.join("web.yml");
     std::fs::write(&file, web.to_string()).unwrap();
     let settings = [

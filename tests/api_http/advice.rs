@@ -124,8 +124,9 @@ bearer_tokens: # each token is its name
   a: ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb
   other: d9298a10d1b0735837dc4bd85dac641b0f3cef27a47e5d53a54f2f3f5b2fcffa
 access:
-  a: {tenants: [anonymous], selectors: ['{team="a"}', '{__name__="public"}']}
-  other: {tenants: [other], selectors: ['{pod="1"}']}
+  root: {roles: [read, write, admin], all_tenants: true}
+  a: {roles: [read, write], tenants: [anonymous], selectors: ['{team="a"}', '{__name__="public"}']}
+  other: {roles: [read, write], tenants: [other], selectors: ['{pod="1"}']}
 "#;
     std::fs::write(&file, access).unwrap();
     let retention = ("limits.retention_rules", r#"[{match: '{env="dev"}', keep: 30d, keep_1h: 1y}]"#);

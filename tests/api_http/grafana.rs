@@ -15,9 +15,9 @@ const RULES: &str = "/config/v1/rules";
 async fn start(dir: &Path, settings: &[(&str, &str)]) -> TestNode {
     let hash = |name: &str| String::from_iter(Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")));
     let web = json!({
-        "team_access": true,
         "bearer_tokens": Value::from_iter(["root", "reader", "other", "team"].map(|name| (name, hash(name)))),
         "access": {
+            "root": {"roles": ["read", "write", "admin"], "all_tenants": true},
             "reader": {"roles": ["read"], "tenants": ["anonymous"]},
             "other": {"roles": ["read", "write"], "tenants": ["b"]},
             "team": {"roles": ["read", "write"], "tenants": ["anonymous"], "selectors": ["{team='a'}"]},

@@ -97,9 +97,11 @@ async fn every_route_applies_a_restriction_or_refuses() {
     let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
     let hash = |token: &str| String::from_iter(Sha256::digest(token).iter().map(|byte| format!("{byte:02x}")));
     let (mut web, file) = (json!({"bearer_tokens": {"root": hash("root")}}), dir.path().join("web.yml"));
+    web["access"]["root"] = json!({"roles": ["read", "write", "admin"], "all_tenants": true});
     for (case, name) in (0..CASES).map(|case| (case, case.to_string())) {
         web["bearer_tokens"][&name] = hash(&name).into();
-        web["access"][&name] = json!({"roles": ["read", "write", "admin"], "selectors": selectors(case)});
+        web["access"][&name] =
+            json!({"roles": ["read", "write", "admin"], "all_tenants": true, "selectors": selectors(case)});
     }
     std::fs::write(&file, web.to_string()).unwrap();
     let settings = [

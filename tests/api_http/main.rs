@@ -124,7 +124,9 @@ impl TestNode {
     /// Starts a node that has the directory `dir`, and a stateless querier beside it.
     async fn with_querier(dir: &Path, settings: &[(&str, &str)], token: &str) -> [Self; 2] {
         let bucket = format!("file://{}/bucket", dir.display());
-        let settings = [settings, &[("bucket", &bucket)]].concat();
+        let secret = dir.join("cluster.secret").display().to_string();
+        std::fs::write(&secret, "0123456789abcdef".repeat(2)).unwrap();
+        let settings = [settings, &[("bucket", &bucket), ("cluster_secret_file", &secret)]].concat();
         let holder = Self::start_with(dir, &settings, &[]).await;
         let status = holder.client.get(format!("{}/api/v1/cluster", holder.url)).bearer_auth(token);
         let status = Reply::of(status.send().await.unwrap()).await.json();

@@ -41,7 +41,7 @@ async fn every_caller_reaches_exactly_its_tenants_and_series() {
     let tenants_of = |case: usize| TENANTS.into_iter().enumerate().filter(move |(at, _)| case >> (at + 1) & 1 == 1);
     let tenants_of = |case| Vec::from_iter(tenants_of(case).map(|(_, tenant)| tenant));
     let sides_of = |case: usize| if case % 2 == 1 { &["x"][..] } else { &["x", "y"] };
-    let mut web = json!({"team_access": true, "access": {"root": {"roles": ["read"]}}});
+    let mut web = json!({"access": {"root": {"roles": ["read"], "all_tenants": true}}});
     for case in 0..32 {
         let access = &mut web["access"][case.to_string()];
         *access = json!({"roles": ["read", "push"], "tenants": ([tenants_of(case), vec!["fleet"]].concat())});

@@ -53,7 +53,8 @@ async fn the_status_routes_have_the_names_of_prometheus_and_no_secrets() {
 async fn the_path_of_external_url_serves_the_routes_with_the_same_checks() {
     let dir = tempfile::tempdir().unwrap();
     let (file, hash) = (dir.path().join("web.yml"), bcrypt::hash("secret", 4).unwrap());
-    let web = json!({"basic_auth_users": {"reader": hash}, "access": {"reader": {"roles": ["read"]}}});
+    let web =
+        json!({"basic_auth_users": {"reader": hash}, "access": {"reader": {"roles": ["read"], "all_tenants": true}}});
     std::fs::write(&file, web.to_string()).unwrap();
     let settings = [("web_config_file", file.to_str().unwrap()), ("external_url", "https://m.example/ops/store/")];
     let node = TestNode::start_with(dir.path(), &settings, &[]).await;

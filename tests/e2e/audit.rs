@@ -29,7 +29,8 @@ const CHANGES: [[&str; 5]; 9] = [
 async fn refusals_and_changes_are_logged_with_their_caller_and_without_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let (file, hash) = (dir.path().join("web.yml"), bcrypt::hash("s3cret", 4).unwrap());
-    let web = json!({"basic_auth_users": {"ada": hash, "bob": hash}, "access": {"bob": {"tenants": ["b"]}}});
+    let access = json!({"ada": {"roles": ["read", "write", "admin"], "all_tenants": true}, "bob": {"roles": ["read", "write"], "tenants": ["b"]}});
+    let web = json!({"basic_auth_users": {"ada": hash, "bob": hash}, "access": access});
     std::fs::write(&file, web.to_string()).unwrap();
     let setup = Setup::new(dir.path()).flag("shards", "1").flag("web-config-file", file.to_str().unwrap());
     let node =

@@ -20,8 +20,11 @@ const BINARY: &str = env!("CARGO_BIN_EXE_metrolith");
 async fn the_flags_of_prometheus_run_a_node_whose_health_check_needs_no_login() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
     std::fs::write(dir.path().join("prometheus.yml"), "global: {scrape_interval: 15s}").unwrap();
-    std::fs::write(dir.path().join("web.yml"), json!({"bearer_tokens": {"admin": "ab".repeat(32)}}).to_string())
-        .unwrap();
+    std::fs::write(
+        dir.path().join("web.yml"),
+        json!({"basic_auth_users": {"admin": bcrypt::hash("secret", 4).unwrap()}}).to_string(),
+    )
+    .unwrap();
     let ready = |urls: String| Command::new(BINARY).args(["ready", "--url", &urls]).output().unwrap().status.code();
     assert_eq!(ready(format!(":{port}")), Some(1));
 

@@ -148,26 +148,3 @@ async fn a_certificate_is_reported_until_it_is_renewed() {
     write("cert.pem", &late);
     until("the finding to clear", TIMEOUT, async || is_reported().await.filter(|is| !*is)).await;
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "make test-long"]
-async fn a_token_without_an_entry_is_reported_until_entries_are_required() {
-    let dir = tempfile::tempdir().unwrap();
-    // The SHA-256 of "admin".
-    let admin = "8c6976e5b5410415bde908bd4dee15dfb167a9c873fc4bb8a81f6f2ab448a918";
-    let tokens = json!({"admin": admin, "grafana": "a".repeat(64)});
-    let mut web = json!({"bearer_tokens": tokens, "access": {"admin": {"roles": ["read", "admin"]}}});
-    let file = dir.path().join("web.yml");
-    std::fs::write(&file, web.to_string()).unwrap();
-    let setup = Setup::new(dir.path()).flag("shards", "1").flag("web-config-file", file.to_str().unwrap());
-    let (_node, url) = (setup.run(), format!("{}/api/v1/cluster", setup.api().url));
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
-    let is_reported = async || {
-        let response = client.get(&url).bearer_auth("admin").send().await.ok()?.error_for_status().ok()?;
-        Some(response.text().await.ok()?.contains("including deleting data: grafana."))
-    };
-    until("the finding", TIMEOUT, async || is_reported().await.filter(|is| *is)).await;
-    web["require_access"] = json!(true);
-    std::fs::write(&file, web.to_string()).unwrap();
-    until("the finding to clear", TIMEOUT, async || is_reported().await.filter(|is| !*is)).await;
-}

@@ -52,4 +52,5 @@ mod teams;
 mod tenant_limits;
 mod tls;
 mod transfer;
+mod trust;
 mod web_config;

@@ -323,7 +323,7 @@ async fn sighup_does_not_terminate_a_starting_node() {
 async fn a_node_warns_of_an_open_web_configuration_and_of_an_ignored_tenant_header() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("web.yml");
-    std::fs::write(&file, "# basic_auth_users:\n#   alice: hash\n").unwrap();
+    std::fs::write(&file, "http_server_config: {http2: true}\n# basic_auth_users:\n#   alice: hash\n").unwrap();
     let node = Setup::new(dir.path()).flag("shards", "1").flag("web-config-file", file.to_str().unwrap()).start().await;
     let warnings = |text| node.program.log().lines().filter(|l| l.contains("level=warn") && l.contains(text)).count();
     assert_eq!(warnings("HTTP authentication is off"), 1);

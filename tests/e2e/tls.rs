@@ -1,4 +1,4 @@
-//! Mutual TLS between nodes: authentication, certificate rotation, and a cluster of real nodes.
+//! Mutual TLS between nodes: authentication, rotation of certificates and secrets, and a cluster of real nodes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ fn clock_in_year(year: i32) -> Arc<dyn Clock> {
 }
 
 async fn open(settings: &GrpcTls, year: i32) -> Tls {
-    Tls::open(settings, clock_in_year(year), &mut Registry::default()).await.unwrap().unwrap()
+    Tls::open(settings, "", clock_in_year(year), &mut Registry::default()).await.unwrap()
 }
 
 /// Starts a gRPC server, with or without TLS, and returns its address.
@@ -79,16 +79,13 @@ async fn listen(tls: Option<&Tls>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let server = Server::builder().add_service(PreJoinService::new(|_: &JoinRequest| "heard".to_owned()).server());
-    match tls.cloned() {
-        Some(tls) => drop(tokio::spawn(server.serve_with_incoming(tls.incoming(listener.into())))),
-        None => drop(tokio::spawn(server.serve_with_incoming(tonic::transport::server::TcpIncoming::from(listener)))),
-    }
+    tokio::spawn(server.serve_with_incoming(tls.cloned().unwrap_or_default().incoming(listener.into())));
     address
 }
 
 /// Sends a request over a new connection; `Err` holds the failure message.
 async fn call(tls: Option<&Tls>, address: &str) -> Result<(), String> {
-    let mut client = Peers::over(tls.cloned()).at(address).unwrap();
+    let mut client = Peers::over(tls.cloned().unwrap_or_default()).at(address).unwrap();
     let response = client.join(JoinRequest::default()).await.map_err(|status| status.message().to_owned())?;
     assert_eq!(response.into_inner().failure.unwrap().message, "heard");
     Ok(())
@@ -134,7 +131,7 @@ async fn an_expired_certificate_is_refused_on_both_sides() {
     call(Some(&behind), &listen(Some(&long)).await).await.unwrap_err();
     let error = call(Some(&long), &listen(Some(&behind)).await).await.unwrap_err();
     assert_eq!(error, "the certificate has expired: renew it");
-    let error = Tls::open(&short, clock_in_year(2035), &mut Registry::default()).await.err().unwrap().to_string();
+    let error = Tls::open(&short, "", clock_in_year(2035), &mut Registry::default()).await.err().unwrap().to_string();
     assert_eq!(
         error,
         format!("setting grpc_tls.cert_file, {}: the certificate has expired: renew it", short.cert_file)
@@ -146,11 +143,11 @@ async fn another_service_of_the_same_ca_is_rejected_on_both_sides() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new("ours"));
     let node = open(&ca.issue(&dir.path().join("node"), SERVER_NAME, 2030), 2025).await;
     let mut settings = ca.issue(&dir.path().join("other"), "127.0.0.1", 2030);
-    let error = Tls::open(&settings, clock_in_year(2025), &mut Registry::default()).await.err().unwrap().to_string();
+    let error =
+        Tls::open(&settings, "", clock_in_year(2025), &mut Registry::default()).await.err().unwrap().to_string();
     assert!(error.contains("grpc_tls.cert_file") && error.contains(SERVER_NAME), "{error}");
-    settings.server_name = String::new();
+    settings.server_name = "127.0.0.1".to_owned();
     let other = open(&settings, 2025).await;
-    // Without `server_name`, clients verify the dialled host and servers accept any client name.
     call(Some(&other), &listen(Some(&other)).await).await.unwrap();
     let error = call(Some(&other), &listen(Some(&node)).await).await.unwrap_err();
     assert!(error.contains("not valid for name \"127.0.0.1\""), "{error}");
@@ -222,6 +219,75 @@ async fn certificate_files_are_reloaded_only_if_valid() {
     old.issue(&dir.path().join("node"), SERVER_NAME, 2030);
     node.reload().await.unwrap();
     call(Some(&with_old), &address).await.unwrap();
+}
+
+/// Writes a secret for each letter into `file`.
+fn write_secrets(file: &Path, letters: &str) {
+    std::fs::write(file, String::from_iter(letters.chars().map(|it| it.to_string().repeat(32) + "\n"))).unwrap();
+}
+
+async fn with_secrets(file: &Path, letters: &str, certificates: &GrpcTls) -> Tls {
+    write_secrets(file, letters);
+    Tls::open(certificates, file.to_str().unwrap(), clock_in_year(2025), &mut Registry::default()).await.unwrap()
+}
+
+#[tokio::test]
+async fn both_ends_need_a_secret_that_the_other_accepts() {
+    let (dir, none) = (tempfile::tempdir().unwrap(), GrpcTls::default());
+    let file = dir.path().join("node");
+    let node = with_secrets(&file, "a", &none).await;
+    let address = listen(Some(&node)).await;
+    let call_with =
+        async |letters| call(Some(&with_secrets(&dir.path().join("other"), letters, &none).await), &address).await;
+    call_with("a").await.unwrap();
+    assert!(call_with("b").await.unwrap_err().contains("give both the same cluster_secret_file"));
+    // It accepts the node's key, but presents another.
+    call_with("ba").await.unwrap_err();
+    call(None, &address).await.unwrap_err();
+    assert!(call(Some(&node), &listen(None).await).await.unwrap_err().contains("speaks no TLS"));
+
+    // In a rotation, nodes are at most one step apart.
+    for (letters, neighbours) in [("ab", ["a", "ba"]), ("ba", ["ab", "b"]), ("b", ["ba", "b"])] {
+        write_secrets(&file, letters);
+        node.reload().await.unwrap();
+        for other in neighbours {
+            assert_eq!(call_with(other).await, Ok(()), "{letters} and {other}");
+        }
+    }
+    call_with("ab").await.unwrap_err();
+    std::fs::write(&file, "").unwrap();
+    node.reload().await.unwrap_err();
+    call_with("b").await.unwrap();
+}
+
+#[tokio::test]
+async fn plain_text_is_allowed_only_for_nodes_without_tls_and_ends_with_its_connections() {
+    let (dir, none) = (tempfile::tempdir().unwrap(), GrpcTls::default());
+    let node = with_secrets(&dir.path().join("node"), "a", &none).await;
+    let mistaken = with_secrets(&dir.path().join("mistaken"), "b", &none).await;
+    assert!(node.allow_plain() && mistaken.allow_plain());
+    let address = listen(Some(&node)).await;
+    call(Some(&node), &listen(None).await).await.unwrap();
+    call(Some(&mistaken), &address).await.unwrap_err();
+    let mut connected = Peers::default().at(&address).unwrap();
+    connected.join(JoinRequest::default()).await.unwrap();
+    node.require().unwrap();
+    connected.join(JoinRequest::default()).await.unwrap_err();
+    call(Some(&node), &address).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_node_with_a_secret_and_certificates_talks_to_nodes_with_either() {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new("ours"));
+    let certificates = ca.issue(dir.path(), SERVER_NAME, 2030);
+    let both = with_secrets(&dir.path().join("secret"), "a", &certificates).await;
+    assert!(!both.allow_plain());
+    for one in
+        [open(&certificates, 2025).await, with_secrets(&dir.path().join("secret"), "a", &GrpcTls::default()).await]
+    {
+        call(Some(&one), &listen(Some(&both)).await).await.unwrap();
+        call(Some(&both), &listen(Some(&one)).await).await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -85,7 +85,6 @@ async fn the_files_of_prometheus_load_and_are_enforced() {
     }
     let clients = ["", "", "--request-target /-/ready"];
     for (text, expected) in [
-        ("---\n", [200; 3]),
         ("tls_server_config: {min_version: TLS12}\nhttp_server_config: {headers: ~, http2: ~}\nrate_limit:", [200; 3]),
         ("rate_limit: {interval: 1.5h, burst: 1}", [200, 429, 200]),
     ] {

@@ -988,7 +988,6 @@ methods! {
     peers::Peers => simulated over identify me set_address address client raft append replica_statuses series_quota
         retention_of rates_of flush apply_deletes clock_of probes is_reachable wait_for_disconnect is_connected_to at
         check node_report settings_report tenant_load standings answers contact_lost has_contact;
-    peers::tls::PeerConnection => plain;
     peers::tls::Tls => open watch reload channel incoming look_again;
     promql::ParseOptions => all;
     promql::annotations::Annotations => is_empty len agrees is_whole plain merge moved render;

@@ -20,7 +20,6 @@ import { parseDuration } from './time.js';
  * @property {string[]} roles
  * @property {string[]} [selectors] they restrict what the caller reads
  * @property {string[]} [writeSelectors]
- * @property {boolean} [teamAccess] the selectors also admit alerts, rules, silences and targets
  * @property {boolean} [gatewayRestricted] a gateway adds selectors, which admit only series
  * @property {boolean} [fixedAuthor] the node signs silences with `user`
  * @property {string} [signInUrl]
@@ -81,9 +80,9 @@ export const lateFailure = signal(/** @type {Error | undefined} */ (undefined));
 
 /** Whether the caller may read more than series. @param {Scope} [scope] */
 export function maySee(scope) {
-  const { selectors, teamAccess, allTenants, gatewayRestricted } = session.value ?? {};
+  const { selectors, allTenants, gatewayRestricted } = session.value ?? {};
   if (gatewayRestricted) return !scope;
-  return !scope || Boolean(selectors ? scope === 'team' && teamAccess : scope !== 'cluster' || allTenants);
+  return !scope || Boolean(selectors ? scope === 'team' : scope !== 'cluster' || allTenants);
 }
 
 export function mayEditRules() {

@@ -16,7 +16,6 @@ use prometheus_client::metrics::counter::Counter;
 use super::settings::SharedSettings;
 use crate::alerting::AlertingStateHandle;
 use crate::compact::Compactor;
-use crate::config::Config;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::env::disk::DiskSpace;
 use crate::ingest::Ingest;
@@ -48,30 +47,7 @@ const MAX_EXPIRY_PAGE_S: i64 = 3 * 86_400;
 pub struct WebStatus {
     pub is_rejected: bool,
     pub certificate: Option<Validity>,
-    /// The users and tokens that may do everything for lack of an entry, although other callers have one.
-    pub unrestricted: Vec<String>,
-    /// A sentence for each setting that the file should have.
-    pub missing_settings: Vec<&'static str>,
-    /// The file has callers, and does not say whether a mirror needs a role.
-    pub trusts_mirrors: bool,
-}
-
-impl WebStatus {
-    pub fn problems(&self, config: &Config) -> Vec<Problem> {
-        let mut missing = self.missing_settings.clone();
-        if self.trusts_mirrors && config.scraping.remote_write.has_mirror() {
-            missing.push("Without `require_mirror_role`, any sender can pass for a mirror and skip relabelling.");
-        }
-        let missing = (!missing.is_empty()).then(|| Problem::new(&kinds::ACCESS_SETTINGS_MISSING, missing.join(" ")));
-        self.unrestricted_access().into_iter().chain(missing).collect()
-    }
-
-    fn unrestricted_access(&self) -> Option<Problem> {
-        let text =
-            "These users and tokens have no entry under `access`, and may do everything, including deleting data";
-        let problem = || Problem::new(&kinds::ACCESS_UNRESTRICTED, format!("{text}: {}.", list(&self.unrestricted)));
-        (!self.unrestricted.is_empty()).then(problem)
-    }
+    pub authenticates_clients: bool,
 }
 
 /// The parts of a node that the checks read.
@@ -121,7 +97,7 @@ impl LocalChecks {
         let mut present = Vec::from_iter(of_node.into_iter().flatten().map(|problem| problem.on(&name)));
         present.extend([backlogs, self.compaction(), scrape.problems()].into_iter().flatten());
         present.extend(leaders(&state, &groups).into_iter().chain(replication(&state, ingest.config.replication)));
-        present.extend((self.sources.web)().problems(&ingest.config.reloaded().config));
+        present.extend(self.open_port(&state));
         present.extend(super::recovery::removed_history(&self.sources));
         present.extend(ingest.shared_series().map(|series| {
             Problem::new(&kinds::SERIES_SHARED, format!("Several senders write {series}, so its rates are wrong."))
@@ -221,6 +197,15 @@ impl LocalChecks {
         let rejected = || Problem::new(&kinds::CONFIGURATION_REJECTED, format!("{name} cannot load web_config_file."));
         found.extend(web.is_rejected.then(rejected));
         found
+    }
+
+    fn open_port(&self, state: &meta::State) -> Option<Problem> {
+        let is_open = self.sources.meta.peers.tls().allows_plain() && (self.sources.web)().authenticates_clients;
+        let lacking = state.nodes.values().filter(|node| is_open && !node.authenticates());
+        let names = Some(list(lacking.map(|node| &node.name))).filter(|names| !names.is_empty())?;
+        let summary =
+            format!("Clients must log in, but the gRPC port admits anybody. Nodes without a secret: {names}.");
+        Some(Problem::new(&kinds::NODES_UNAUTHENTICATED, summary))
     }
 
     fn compaction(&self) -> Vec<Problem> {

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! kinds    25 set replication, 26 follow a table, 27 set the end of a drill, 28 forget a table,
-//!          29 init with all tenants at home (level 14), 30 reshard with widths (level 14)
+//!          29 init with all tenants at home (level 14), 30 reshard with widths (level 14),
+//!          31 set the restrictions of the web configuration (level 15)
 //! ```
 
 use std::collections::BTreeMap;
@@ -40,6 +41,7 @@ pub enum Amendment {
         shards: Vec<Placement>,
         widths: BTreeMap<TenantId, u32>,
     },
+    SetRestrictions(Bytes),
 }
 
 /// The entry that starts an epoch, in the oldest format that can hold its widths.
@@ -58,6 +60,7 @@ impl Amendment {
         match self {
             Self::SetDrillEnd(end_ms) => w.number(VERSION).number(27).signed(*end_ms),
             Self::ForgetTable(tenant) => w.number(VERSION).number(28).text(tenant.as_str()),
+            Self::SetRestrictions(encoded) => w.number(VERSION).number(31).bytes(encoded),
             Self::SetReplication(copies) => w.number(VERSION).number(25).number(u64::from(*copies)),
             Self::FollowTable { tenant, id, version } => {
                 w.number(VERSION).number(26).text(tenant.as_str()).text(id).number(*version)
@@ -85,6 +88,7 @@ impl Amendment {
                 let (epoch, shards) = decode_epoch(&mut r)?;
                 Self::Reshard { epoch, shards, widths: r.widths()? }
             }
+            31 => Self::SetRestrictions(r.bytes()?),
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end().map(|()| amendment)
@@ -96,6 +100,7 @@ impl Amendment {
             Self::Reshard { epoch, shards, widths } => {
                 return state.reshard_with_widths(epoch, shards, widths).unwrap_or_else(MetaReply::Refused);
             }
+            Self::SetRestrictions(encoded) => state.restrictions = encoded,
             Self::SetDrillEnd(end_ms) => state.set_drill_end(end_ms),
             Self::ForgetTable(tenant) => drop(state.tables.remove(&tenant)),
             Self::SetReplication(copies) => state.replication = copies.max(1),

@@ -39,6 +39,8 @@ mod compat;
 #[doc(hidden)]
 pub mod copier;
 #[doc(hidden)]
+pub mod credentials;
+#[doc(hidden)]
 pub mod drill;
 #[doc(hidden)]
 pub mod editor;

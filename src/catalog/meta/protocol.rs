@@ -19,7 +19,7 @@
 use crate::block::Version;
 
 /// The level of this build.
-pub const CURRENT: u32 = 14;
+pub const CURRENT: u32 = 15;
 
 /// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
 pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
@@ -197,6 +197,10 @@ pub const MORE_RECEIVERS: u32 = 14;
 /// Relabelling moves series to the tenant in `__meta_tenant_id`.
 #[doc(hidden)]
 pub const MOVED_SERIES: u32 = 14;
+
+/// Meta may hold the restrictions of the web configuration.
+#[doc(hidden)]
+pub const RESTRICTIONS: u32 = 15;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

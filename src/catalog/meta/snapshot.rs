@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! snapshot      "MTLM" | version | applied | cluster? | topology | applications | tables | crc32 (4, LE)
+//! v8 topology   as v7 | restrictions of the web configuration
 //! v7 topology   as v6 | widths by epoch
 //! v6 topology   as v5 | limits by tenant
 //! v5 topology   as v3 | recorded time as in v4? | spread tenants by epoch
@@ -18,8 +19,8 @@
 //! - `?` marks an optional field.
 //!
 //! *Invariants:* every version stays readable. The encoder writes the lowest version from 3 upwards that can hold the
-//! state. The state gets a recorded time (v4), spread tenants (v5), limits (v6) or widths (v7) only once every node
-//! supports them, so every node can read the snapshot. A corrupt snapshot is rejected entirely.
+//! state. The state gets a recorded time (v4), spread tenants (v5), limits (v6), widths (v7) or restrictions (v8) only
+//! once every node supports them, so every node can read the snapshot. A corrupt snapshot is rejected entirely.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
 
@@ -44,10 +45,12 @@ const VERSION_WITH_TIME: u64 = 4;
 const VERSION_WITH_SPREAD: u64 = 5;
 const VERSION_WITH_LIMITS: u64 = 6;
 const VERSION_WITH_WIDTHS: u64 = 7;
+const VERSION_WITH_RESTRICTIONS: u64 = 8;
 
 pub(super) fn encode(state: &State) -> Vec<u8> {
     let mut w = FieldWriter(MAGIC.to_vec());
     let version = match (state.spread.is_empty(), state.time) {
+        _ if !state.restrictions.is_empty() => VERSION_WITH_RESTRICTIONS,
         _ if !state.widths.is_empty() => VERSION_WITH_WIDTHS,
         _ if !state.limits.is_empty() => VERSION_WITH_LIMITS,
         (false, _) => VERSION_WITH_SPREAD,
@@ -84,6 +87,9 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     }
     encode_time_and_spread(&mut w, state, version);
     encode_limits_and_widths(&mut w, state, version);
+    if version >= VERSION_WITH_RESTRICTIONS {
+        w.bytes(&state.restrictions);
+    }
     w.number(state.applications.len() as u64);
     for (app, sequence) in &state.applications {
         w.text(app).number(*sequence);
@@ -150,7 +156,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     match version {
         1 => decode_topology_v1(&mut r, &mut state)?,
         2 => decode_topology(&mut r, &mut state)?,
-        VERSION_WITHOUT_TIME..=VERSION_WITH_WIDTHS => {
+        VERSION_WITHOUT_TIME..=VERSION_WITH_RESTRICTIONS => {
             decode_topology(&mut r, &mut state)?;
             decode_leases(&mut r, &mut state)?;
             decode_time_and_spread(&mut r, &mut state, version)?;
@@ -165,6 +171,10 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
         for _ in 0..r.count()? {
             state.widths.insert(Epoch(r.number()?), Arc::new(r.widths()?));
         }
+    }
+    if version >= VERSION_WITH_RESTRICTIONS {
+        // A slice would keep the whole snapshot in memory.
+        state.restrictions = Bytes::copy_from_slice(&r.bytes()?);
     }
     for _ in 0..r.count()? {
         state.applications.insert(r.text()?, r.number()?);

@@ -109,6 +109,9 @@ pub struct State {
     pub time: Option<RecordedTime>,
     /// The limits that the admin API has set.
     pub limits: Arc<ApiLimits>,
+    /// The restrictions of the web configuration, in the encoding of `api::http::access`. Empty if there are none.
+    #[doc(hidden)]
+    pub restrictions: Bytes,
 }
 
 /// Meta's record of a table.

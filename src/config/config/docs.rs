@@ -24,7 +24,7 @@ with code 2 on invalid settings.
 `${NAME}`. In relabelling rules it refers to a capture group, as in Prometheus. `${NAME:-default}` gives the default if the
 variable is unset or empty.
 
-In the file, `rule_files`, `web_config_file` and the files of `alerting` and of scrape jobs are relative to that file, as in Prometheus. All other
+In the file, `rule_files`, `web_config_file`, `cluster_secret_file` and the files of `alerting` and of scrape jobs are relative to that file, as in Prometheus. All other
 paths, and those in flags and variables, are relative to the working directory. A leading `~` is rejected: write `${HOME}`.
 
 The defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_bytes`, `write.max_inflight_bytes`,

@@ -11,7 +11,7 @@ use super::{Config, Error};
 impl Config {
     /// Resolves the paths that Prometheus also takes as relative to the configuration file.
     pub(super) fn resolve_paths(&mut self, config_file: &Path) {
-        let files = [&mut self.web_config_file, &mut self.alertmanager.config_file];
+        let files = [&mut self.web_config_file, &mut self.cluster_secret_file, &mut self.alertmanager.config_file];
         let files = files.into_iter().filter(|file| !file.is_empty());
         self.rule_files.0.iter_mut().chain(files).for_each(|path| *path = resolve(config_file, path));
         self.alerting.files_mut().for_each(|file| *file = resolve(config_file, &file.display().to_string()).into());
@@ -23,6 +23,7 @@ impl Config {
             ("data_dir", self.data_dir.as_path()),
             ("bucket", Path::new(self.bucket.trim_start_matches("file://"))),
             ("web_config_file", Path::new(&self.web_config_file)),
+            ("cluster_secret_file", Path::new(&self.cluster_secret_file)),
             ("alertmanager.config_file", Path::new(&self.alertmanager.config_file)),
             ("grpc_tls.cert_file", Path::new(&self.grpc_tls.cert_file)),
             ("grpc_tls.key_file", Path::new(&self.grpc_tls.key_file)),

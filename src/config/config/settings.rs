@@ -68,6 +68,9 @@ section! {
         /// their cluster; an existing member resumes. The list may include the node itself, so all nodes can share one
         /// list: the first node listed then bootstraps the cluster once all the others report that they belong to none.
         join: String = String::new();
+        /// File with a secret of at least 32 characters that all nodes share, relative to the configuration file. With
+        /// it, nodes authenticate each other and encrypt their traffic. A cluster with logins needs it, or `grpc_tls`.
+        cluster_secret_file: String = String::new();
         /// Number of replicas per shard, given enough nodes. An even number counts as the next odd one. Only read when
         /// a cluster is bootstrapped: `metrolith cluster replication` changes it later.
         replication: u32 = 3, within 1, 7;
@@ -190,8 +193,7 @@ section! {
         key_file: String = String::new();
         /// PEM file with the CAs trusted to sign node certificates; list several during a rotation.
         ca_file: String = String::new();
-        /// Name that every node's certificate must contain. If empty, a server certificate must match the host dialled,
-        /// and any client certificate signed by the CA is accepted. Set it if the CA also signs other certificates.
+        /// Name that every node's certificate must contain, and no other certificate of these CAs. Required.
         server_name: String = String::new();
     }
 }

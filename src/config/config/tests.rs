@@ -323,10 +323,12 @@ fn tls_between_nodes_needs_all_of_its_files() {
         config.validate().map_err(|e| e.to_string())
     };
     assert_eq!(tls("cert_file: a, key_file: b, ca_file: c, server_name: d"), Ok(()));
-    assert_eq!(tls("cert_file: a, key_file: b, ca_file: c"), Ok(()));
-    for (settings, missing) in
-        [("cert_file: a, key_file: b", "ca_file"), ("ca_file: c", "cert_file"), ("server_name: d", "cert_file")]
-    {
+    for (settings, missing) in [
+        ("cert_file: a, key_file: b, ca_file: c", "server_name"),
+        ("cert_file: a, key_file: b", "ca_file"),
+        ("ca_file: c", "cert_file"),
+        ("server_name: d", "cert_file"),
+    ] {
         let message = tls(settings).unwrap_err();
         assert!(message.starts_with(&format!("setting grpc_tls.{missing}: is empty")), "{message}");
     }

@@ -66,6 +66,13 @@ impl Config {
                 "is empty: TLS between nodes needs cert_file, key_file and ca_file",
             );
         }
+        if !tls.ca_file.is_empty() && tls.server_name.is_empty() {
+            return invalid(
+                "grpc_tls.server_name",
+                "is empty, so any certificate of the CA would pass for a node: give the certificates of all nodes, and no \
+                 others, a common name in subjectAltName. Then write it here, as in `server_name: metrolith.internal`",
+            );
+        }
         Ok(())
     }
 

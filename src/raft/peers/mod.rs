@@ -46,7 +46,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -158,7 +157,7 @@ pub struct Peers(Arc<RwLock<PeerRegistry>>);
 
 #[derive(Default)]
 struct PeerRegistry {
-    tls: Option<Tls>,
+    tls: Tls,
     me: Option<Identity>,
     addresses: HashMap<NodeId, String>,
     clients: HashMap<(NodeId, Lane), Client>,
@@ -196,15 +195,20 @@ impl Peers {
         Self(Arc::new(RwLock::new(PeerRegistry { simulated: Some(handler), ..PeerRegistry::default() })))
     }
 
-    /// Connects to other nodes over TLS, or in plain text if `tls` is `None`.
-    pub fn over(tls: Option<Tls>) -> Self {
+    /// Connects to other nodes as `tls` says.
+    pub fn over(tls: Tls) -> Self {
         Self(Arc::new(RwLock::new(PeerRegistry { tls, ..PeerRegistry::default() })))
+    }
+
+    #[doc(hidden)]
+    pub fn tls(&self) -> Tls {
+        self.0.read().tls.clone()
     }
 
     /// The validity of the certificate that this node presents to the others.
     #[doc(hidden)]
     pub fn certificate(&self) -> Option<tls::Validity> {
-        self.0.read().tls.as_ref()?.validity()
+        self.0.read().tls.validity()
     }
 
     /// Sets the identity that all subsequent requests carry.
@@ -346,7 +350,7 @@ impl Peers {
     /// Returns a client for an address whose node id is unknown, for joining.
     pub fn at(&self, address: &str) -> Result<Client, PeerError> {
         let registry = self.0.read();
-        connect(address, IdentityInterceptor::of(registry.me.as_ref(), None), registry.tls.as_ref())
+        connect(address, IdentityInterceptor::of(registry.me.as_ref(), None), &registry.tls)
     }
 
     /// Checks that a request is addressed to this cluster and node.
@@ -409,11 +413,11 @@ pub async fn check_listening(address: &str, timeout: Duration) -> io::Result<()>
     Ok(())
 }
 
-fn connect(address: &str, interceptor: IdentityInterceptor, tls: Option<&Tls>) -> Result<Client, PeerError> {
+fn connect(address: &str, interceptor: IdentityInterceptor, tls: &Tls) -> Result<Client, PeerError> {
     Ok(client_over(PeerChannel::Connection(open_channel(address, tls)?), interceptor))
 }
 
-fn open_channel(address: &str, tls: Option<&Tls>) -> Result<Channel, PeerError> {
+fn open_channel(address: &str, tls: &Tls) -> Result<Channel, PeerError> {
     let invalid = |e: &dyn std::fmt::Display| PeerError::Address { address: address.to_owned(), reason: e.to_string() };
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|e| invalid(&e))?
@@ -425,16 +429,7 @@ fn open_channel(address: &str, tls: Option<&Tls>) -> Result<Channel, PeerError> 
     if let Some(machine) = machine::current() {
         return Ok(channel::on_machine(machine, &endpoint, address.to_owned()));
     }
-    Ok(match tls {
-        None => endpoint.connect_with_connector_lazy(tower::service_fn(|to| Box::pin(dial(to)))),
-        Some(tls) => tls.channel(endpoint),
-    })
-}
-
-async fn dial(to: hyper::Uri) -> io::Result<TokioIo<tokio::net::TcpStream>> {
-    let tcp = names::connect(to.authority().map_or("", |address| address.as_str())).await?;
-    tcp.set_nodelay(true)?;
-    Ok(TokioIo::new(tcp))
+    Ok(tls.channel(endpoint))
 }
 
 fn client_over(channel: PeerChannel, interceptor: IdentityInterceptor) -> Client {

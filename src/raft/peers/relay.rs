@@ -42,7 +42,7 @@ impl PeerRegistry {
         let mut interceptor = self.interceptor(node, lane);
         interceptor.0.extend(relay.map(|relay| (RELAY, relay.0.into())));
         let address = self.addresses.get(&relay.unwrap_or(node)).ok_or(PeerError::Unknown(node))?;
-        connect(address, interceptor, self.tls.as_ref())
+        connect(address, interceptor, &self.tls)
     }
 }
 
@@ -122,7 +122,7 @@ impl Peers {
         registry.me.as_ref().filter(|me| Some(&*me.cluster) == value(CLUSTER))?;
         let (node, lane) = (NodeId(value(TO)?.parse().ok()?), Lane::of_headers(headers));
         if !registry.onward.contains_key(&(node, lane)) {
-            let channel = open_channel(registry.addresses.get(&node)?, registry.tls.as_ref()).ok()?;
+            let channel = open_channel(registry.addresses.get(&node)?, &registry.tls).ok()?;
             registry.onward.insert((node, lane), channel);
         }
         registry.onward.get(&(node, lane)).cloned()

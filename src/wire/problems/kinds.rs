@@ -114,11 +114,8 @@ kinds! {
             "Rule files were rejected. Correct them and reload."
         => ALERTMANAGER_CONFIG_REJECTED: "MetrolithAlertmanagerConfigRejected", Node,
             "A node cannot use an Alertmanager configuration. Correct it.";
-    ACCESS_UNRESTRICTED: "access_unrestricted", WARNING, "MetrolithAccessUnrestricted",
-        "Give each an entry with its roles in the web configuration file, then set `require_access: true` there \
-         once all nodes are upgraded.";
-    ACCESS_SETTINGS_MISSING: "access_settings_missing", WARNING, "MetrolithAccessSettingsMissing",
-        "Once all nodes are upgraded, set these keys in the web configuration file. The runbook says what to check first.";
+    NODES_UNAUTHENTICATED: "nodes_unauthenticated", WARNING, "MetrolithNodesUnauthenticated",
+        "Give all nodes the same `cluster_secret_file`, and restart them one at a time.";
     CLOCK_WRONG: "clock_wrong", WARNING, "MetrolithClockWrong",
         "Repair the time synchronisation of the machine.";
     CERTIFICATE_EXPIRING: "certificate_expiring", WARNING, "MetrolithCertificateExpiring",

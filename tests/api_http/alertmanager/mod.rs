@@ -61,7 +61,8 @@ fn web_config() -> String {
     let names = ["root", "read", "push", "write", "receivers", "admin"];
     let hash = |name: &str| Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let tokens = Value::from_iter(names.map(|name| (name, hash(name))));
-    let access = Value::from_iter(names[1..].iter().map(|name| (*name, json!({"roles": [name], "tenants": ["a"]}))));
+    let mut access = Value::from_iter(names.map(|name| (name, json!({"roles": [name], "tenants": ["a"]}))));
+    access["root"] = json!({"roles": ["read", "write", "admin"], "all_tenants": true});
     json!({"bearer_tokens": tokens, "access": access}).to_string()
 }
 

@@ -22,12 +22,15 @@ const TEAMS: [(&str, &[&str]); 3] = [
     ("several", &["{team=~'ours|x'}", "{public='1'}"]),
 ];
 
-/// Starts a node whose tokens equal their names. `web` and `config` are the rest of its two files.
-async fn start(dir: &Path, mut web: Value, config: Value) -> TestNode {
-    web["access"] =
-        json!({"root": {"roles": ["read", "write", "admin"]}, "sender": {}, "mirror": {"roles": ["push", "mirror"]}});
+/// Starts a node whose tokens equal their names.
+async fn start(dir: &Path, config: Value) -> TestNode {
+    let entry = |roles: &[&str]| json!({"roles": roles, "all_tenants": true});
+    let all = entry(&["read", "write", "admin"]);
+    let access = json!({"root": all, "sender": entry(&["read", "write"]), "mirror": entry(&["push", "mirror"])});
+    let mut web = json!({"access": access});
     for (name, selectors) in TEAMS {
-        web["access"][name] = json!({"roles": ["read", "write", "admin"], "selectors": selectors});
+        web["access"][name] = all.clone();
+        web["access"][name]["selectors"] = json!(selectors);
     }
     for name in TEAMS.map(|(name, _)| name).into_iter().chain(["root", "sender", "mirror"]) {
         web["bearer_tokens"][name] = String::from_iter(Sha256::digest(name).iter().map(|b| format!("{b:02x}"))).into();

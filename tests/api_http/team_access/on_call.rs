@@ -41,7 +41,7 @@ async fn start_firing(dir: &Path) -> TestNode {
         "pushgateway": {"interval": "1s"},
         "scrape_configs": jobs, "rule_files": [rule_file], "alertmanager": {"config_file": routing_file},
     });
-    let node = start(dir, json!({"team_access": true}), config).await;
+    let node = start(dir, config).await;
     for team in teams {
         let push = request(&node, "root", "PUT", &format!("/metrics/job/batch/team/{team}"));
         assert_eq!(send(push.body(format!("{team}_done 1\n"))).await.status, 200);
@@ -168,7 +168,7 @@ async fn a_team_learns_that_a_scrape_was_refused_but_not_why() {
         "global": {"scrape_interval": "1s"}, "limits": {"max_global_series_per_metric": 1},
         "scrape_configs": [{"job_name": "ours", "static_configs": [{"targets": [target], "labels": {"team": "ours"}}]}],
     });
-    let node = start(dir.path(), json!({"team_access": true}), config).await;
+    let node = start(dir.path(), config).await;
     for path in ["/api/v1/targets", "/api/v1/status/targets"] {
         wait_for(&node, path, &["max_global_series_per_metric"]).await;
         let body = get(&node, "equal", path).await.body;
@@ -192,7 +192,7 @@ async fn an_external_label_makes_no_alert_a_teams() {
         "global": {"evaluation_interval": "1s"}, "external_labels": {"public": "1", "team": "platform"},
         "rule_files": [rule_file], "alertmanager": {"config_file": routing_file},
     });
-    let node = start(dir.path(), json!({"team_access": true}), config).await;
+    let node = start(dir.path(), config).await;
     wait_for(&node, ALERTS, &["ours", "foreign"]).await;
     for path in [ALERTS, "/api/v1/alertmanager/alerts", "/api/v1/alerting/alerts?alertmanager=true"] {
         let body = get(&node, "several", path).await.body;
@@ -207,7 +207,7 @@ async fn an_external_label_makes_no_alert_a_teams() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_that_cannot_use_the_web_ui_is_named_and_can_sign_out() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), json!({}), json!({"ui": {"sign_out_url": "/out?a&b"}})).await;
+    let node = start(dir.path(), json!({"ui": {"sign_out_url": "/out?a&b"}})).await;
     let page = send(request(&node, "mirror", "GET", "/ui/alerts").header("Accept", "text/html")).await;
     assert_eq!(page.status, 403);
     assert!(page.body.contains("mirror") && page.body.contains(r#"href="/out?a&amp;b""#), "{page:?}");

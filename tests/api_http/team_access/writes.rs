@@ -55,8 +55,7 @@ async fn stored(node: &TestNode) -> String {
 async fn every_protocol_stores_only_the_series_of_the_team() {
     let dir = tempfile::tempdir().unwrap();
     let rule = json!({"source_labels": ["owner"], "regex": "(.+)", "target_label": "team"});
-    let node =
-        start(dir.path(), json!({"team_access": true}), json!({"limits": {"metric_relabel_configs": [rule]}})).await;
+    let node = start(dir.path(), json!({"limits": {"metric_relabel_configs": [rule]}})).await;
     let routes = operations().into_iter().filter(|(method, path)| receives_samples(method, path));
     let mut expected = Vec::new();
     for (n, (method, path)) in routes.enumerate() {
@@ -89,7 +88,7 @@ async fn every_protocol_stores_only_the_series_of_the_team() {
 async fn a_team_wins_no_election_of_another_and_a_limit_names_none() {
     let dir = tempfile::tempdir().unwrap();
     let limits = json!({"accept_ha_samples": true, "max_global_series_per_metric": 5});
-    let node = start(dir.path(), json!({"team_access": true}), json!({"limits": limits})).await;
+    let node = start(dir.path(), json!({"limits": limits})).await;
     for (token, replica, team, id, status, is_stored) in [
         ("equal", "1", "ours", "elected", 204, true),
         ("equal", "2", "ours", "standby", 204, false),
@@ -116,33 +115,28 @@ async fn a_team_wins_no_election_of_another_and_a_limit_names_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_settings_change_what_a_caller_may_do() {
-    for (web, statuses) in [
-        (json!({}), [403, 204, 204, 204]),
-        (json!({"team_access": true, "require_mirror_role": true}), [200, 400, 412, 204]),
-    ] {
-        let (dir, url) = (tempfile::tempdir().unwrap(), format!("http://{}", serve("").await));
-        let node = start(dir.path(), web, json!({"remote_write": [{"url": url, "mirror": true}]})).await;
-        let mirror = |token: &str| {
-            let post = node
-                .post_write("application/x-protobuf", body(vec![series(&[("__name__", token)], &[(now_ms(), 1.0)])]));
-            send(post.bearer_auth(token).header("X-Metrolith-Mirror", "unchanged"))
-        };
-        let replies = [
-            get(&node, "equal", "/api/v1/alerts").await,
-            write(&node, "equal", REMOTE_WRITE, &[("team", "foreign")]).await,
-            mirror("sender").await,
-            mirror("mirror").await,
-        ];
-        assert_eq!(replies.map(|reply| reply.status), statuses);
-        node.stop().await;
-    }
+async fn selectors_and_the_role_mirror_hold_without_a_setting() {
+    let (dir, url) = (tempfile::tempdir().unwrap(), format!("http://{}", serve("").await));
+    let node = start(dir.path(), json!({"remote_write": [{"url": url, "mirror": true}]})).await;
+    let mirror = |token: &str| {
+        let post =
+            node.post_write("application/x-protobuf", body(vec![series(&[("__name__", token)], &[(now_ms(), 1.0)])]));
+        send(post.bearer_auth(token).header("X-Metrolith-Mirror", "unchanged"))
+    };
+    let replies = [
+        get(&node, "equal", "/api/v1/alerts").await,
+        write(&node, "equal", REMOTE_WRITE, &[("team", "foreign")]).await,
+        mirror("sender").await,
+        mirror("mirror").await,
+    ];
+    assert_eq!(replies.map(|reply| reply.status), [200, 400, 412, 204]);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_team_changes_the_metadata_only_of_metrics_that_nobody_else_has() {
     let (dir, counter, gauge) = (tempfile::tempdir().unwrap(), 1, 2);
-    let node = start(dir.path(), json!({"team_access": true}), json!({"pushgateway": {"interval": "1s"}})).await;
+    let node = start(dir.path(), json!({"pushgateway": {"interval": "1s"}})).await;
     for (token, team, name, family, kind, help, is_stored) in [
         ("root", "foreign", "shared_total", "shared", counter, "original", true),
         ("equal", "ours", "shared", "shared", gauge, "wrong family", false),
@@ -177,7 +171,7 @@ async fn a_team_changes_the_metadata_only_of_metrics_that_nobody_else_has() {
 #[tokio::test(flavor = "multi_thread")]
 async fn metadata_that_could_not_be_checked_is_stored_when_it_comes_again() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), json!({"team_access": true}), json!({"query": {"max_bytes": "1MiB"}})).await;
+    let node = start(dir.path(), json!({"query": {"max_bytes": "1MiB"}})).await;
     let describe = |token: &str, team: &str, names: &[String]| {
         let mut all = WriteRequest::default();
         for name in names {

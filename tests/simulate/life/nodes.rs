@@ -40,11 +40,11 @@ pub(crate) fn draw_settings(dice: &Dice, home: &Path, archive_interval_ms: i64) 
         "enable_admin_api": true,
         "builtin_alerts": false,
         "shards": dice.among(&[1, 2, 2, 3]),
+        "cluster_secret_file": file("cluster.secret", json!(hash("cluster"))),
         "web_config_file": file("web.yml", json!({
             "bearer_tokens": {"operator": hash("operator"), "restricted": hash("restricted")},
-            "require_access": true,
             "access": {
-                "operator": {"roles": ["admin", "read", "write"]},
+                "operator": {"roles": ["admin", "read", "write"], "all_tenants": true},
                 "restricted": {"roles": ["read"], "tenants": ["a"], "selectors": ["{i='0'}"]},
             },
         })),

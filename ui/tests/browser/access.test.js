@@ -13,9 +13,9 @@ after(() => rmSync(directory, { recursive: true }));
 
 /** Each caller's token is its name. */
 const access = {
-  viewer: { roles: ['read'] },
+  viewer: { roles: ['read'], all_tenants: true },
   team: { roles: ['read'], tenants: ['shop'] },
-  sender: { roles: ['write'] },
+  sender: { roles: ['write'], all_tenants: true },
   mailer: { roles: ['read'], tenants: ['anonymous'], selectors: ['{job="mail"}'] },
 };
 const tokens = Object.keys(access).map((name) => [name, createHash('sha256').update(name).digest('hex')]);

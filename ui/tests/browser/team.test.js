@@ -49,7 +49,7 @@ const access = [
 const rules = [{ alert: 'LongQueue', expr: 'queue_length > 50', keep_firing_for: '1h' }];
 const config = {
   web_config_file: save('web.yml',
-    { team_access: true, jwt_issuers: [{ issuer, audiences: ['ui'], jwks_url: `${issuer}/keys`, access }] }),
+    { jwt_issuers: [{ issuer, audiences: ['ui'], jwks_url: `${issuer}/keys`, access }] }),
   ui: { sign_in_url: '/login?back={path}', sign_out_url: '/logout' },
   alertmanager: { config_file: save('alertmanager.yml', {
     route: { receiver: 'pager', group_by: ['team'], group_wait: '0s' },

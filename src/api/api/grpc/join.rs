@@ -25,6 +25,10 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
     adopt_address(meta, &request);
     let refuse = |kind, message| with_cluster_id(&meta.views.current(), refuse(kind, message));
     // A new node has no id yet and sends 0.
+    if request.node == 0 && meta.peers.tls().refuses_joins() {
+        let reason = "this cluster requires logins, so it admits no node until its nodes have a cluster_secret_file";
+        return refuse(FailureKind::Invalid, reason.to_owned());
+    }
     if request.node == 0
         && let Err(e) = check_new_node(meta, &request).await
     {
@@ -49,7 +53,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
                 Ok(_) => meta.views.current(),
                 Err(e) => return refuse(FailureKind::Unavailable, e.to_string()),
             };
-            admission_reply(&state, node, meta_replica)
+            JoinReply { allows_plain: meta.peers.tls().allows_plain(), ..admission_reply(&state, node, meta_replica) }
         }
         Ok(MetaReply::Refused(refusal)) => {
             let kind = if meta.is_permanent_refusal(&refusal, node).await {
@@ -89,7 +93,7 @@ fn admission_reply(state: &State, node: NodeId, meta_replica: ReplicaId) -> Join
         meta_replica: meta_replica.0,
         bucket: state.bucket.clone(),
         nodes: others.map(|other| Address { node: other.id.0, grpc: other.grpc.clone() }).collect(),
-        failure: None,
+        ..JoinReply::default()
     }
 }
 

@@ -226,14 +226,12 @@ fn alertmanager_routes(app: &App) -> Router<App> {
     routes.route_layer(map_response(async |response: Response| ([(header::CACHE_CONTROL, "no-store")], response)))
 }
 
-/// The admin API. A caller that is restricted to tenants must neither see the others nor raise its own limits.
+/// The admin API. A caller that is restricted to tenants gets only the routes of its tenants.
 fn admin_routes() -> Router<App> {
     // A person may have the two roles of a backup for different tenants.
     let read_all = (from_fn(access::require_read), from_fn(access::require_all_tenants));
-    admin::all_tenants_routes()
+    admin::routes()
         .merge(admin::backup_routes().route_layer(read_all))
-        .route_layer(from_fn(access::require_all_tenants))
-        .merge(admin::routes())
         .layer(from_fn(access::require_admin))
         .merge(admin::tenant_routes().route_layer(from_fn(access::require_tenant_admin)))
 }

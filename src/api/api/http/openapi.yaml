@@ -658,7 +658,7 @@ paths:
       description: |
         A request that names a tenant sees no other tenants, unless that tenant is `self_monitoring.tenant`.
         `roles` are those that the caller can use in the tenant. These fields appear only if they apply: `selectors` and
-        `writeSelectors`, which restrict the roles `read` and `write`; `teamAccess`; `fixedAuthor`, if `user` replaces
+        `writeSelectors`, which restrict the roles `read` and `write`; `fixedAuthor`, if `user` replaces
         the author of a silence; `gatewayRestricted`, if a parameter or a header restricts the request to some series;
         `signInUrl` and `signOutUrl`.
       parameters:

@@ -175,15 +175,7 @@ fn check_route_for_selectors(request: &Parts) -> Result<(), ApiError> {
     }
     // The node's own `/metrics` must not pass for the list of pushed groups.
     let is_team_read = request.method.is_safe() && path != route && TEAM_READS.contains(&route);
-    if !is_team_read && !TEAM_ROUTES.contains(&route) {
-        return Err(refusal(path));
-    }
-    if request.extensions.get::<Arc<Caller>>().is_some_and(|caller| caller.policy.team_access) {
-        return Ok(());
-    }
-    let mut refusal = refusal(path);
-    refusal.message.push_str(", or team_access: true (web configuration file)");
-    Err(refusal)
+    if is_team_read || TEAM_ROUTES.contains(&route) { Ok(()) } else { Err(refusal(path)) }
 }
 
 pub(super) fn refusal(subject: &str) -> ApiError {

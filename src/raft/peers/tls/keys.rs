@@ -17,7 +17,6 @@ use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::time_provider::TimeProvider;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, ServerConfig};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::validity::Validity;
 use crate::config::GrpcTls;
@@ -27,11 +26,11 @@ use crate::tls::advice::describe_error;
 use crate::tls::pem;
 
 /// The ALPN id of HTTP/2, which third-party clients require.
-const HTTP_2: &[u8] = b"h2";
+pub(super) const HTTP_2: &[u8] = b"h2";
 
 /// An invalid TLS setting or file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("setting grpc_tls.{setting}, {value}: {reason}")]
+#[error("setting {setting}, {value}: {reason}")]
 pub struct TlsError {
     pub(super) setting: &'static str,
     pub(super) value: String,
@@ -81,18 +80,23 @@ pub(super) struct TlsFiles {
 impl TlsFiles {
     pub(super) async fn read(settings: &GrpcTls) -> Result<Self, TlsError> {
         Ok(Self {
-            certificate: PemFile::read("cert_file", &settings.cert_file).await?,
-            key: PemFile::read("key_file", &settings.key_file).await?,
-            ca: PemFile::read("ca_file", &settings.ca_file).await?,
+            certificate: PemFile::read("grpc_tls.cert_file", &settings.cert_file).await?,
+            key: PemFile::read("grpc_tls.key_file", &settings.key_file).await?,
+            ca: PemFile::read("grpc_tls.ca_file", &settings.ca_file).await?,
         })
     }
 }
 
 /// The TLS configurations for new connections.
+#[derive(Clone)]
+pub(super) struct Configs {
+    pub(super) client: Arc<ClientConfig>,
+    pub(super) server: Arc<ServerConfig>,
+}
+
 pub(super) struct TlsKeys {
     pub(super) files: TlsFiles,
-    pub(super) client: TlsConnector,
-    pub(super) server: TlsAcceptor,
+    pub(super) configs: Configs,
     pub(super) validity: Option<Validity>,
 }
 
@@ -102,12 +106,8 @@ impl TlsKeys {
         self.validity.map_or(i64::MAX, |validity| validity.until_s)
     }
 
-    /// Validates the files and builds the configurations. If `name` is set, the certificate must be valid for it.
-    pub(super) fn new(
-        files: TlsFiles,
-        name: Option<&ServerName<'_>>,
-        clock: &Arc<dyn Clock>,
-    ) -> Result<Self, TlsError> {
+    /// Validates the files and builds the configurations. The certificate must be valid for `name`.
+    pub(super) fn new(files: TlsFiles, name: &ServerName<'_>, clock: &Arc<dyn Clock>) -> Result<Self, TlsError> {
         let (certificate, ca) = (&files.certificate, &files.ca);
         let chain = certificate.certificates()?;
         let key = pem::key(&files.key.pem).map_err(|e| files.key.invalid(e))?;
@@ -134,8 +134,8 @@ impl TlsKeys {
         let client = client.with_protocol_versions(&[&TLS13]).map_err(invalid)?.with_root_certificates(roots);
         let mut client = client.with_client_auth_cert(chain, key).map_err(invalid)?;
         client.alpn_protocols = vec![HTTP_2.to_vec()];
-        let (client, server) = (Arc::new(client).into(), Arc::new(server).into());
-        Ok(Self { files, client, server, validity })
+        let configs = Configs { client: Arc::new(client), server: Arc::new(server) };
+        Ok(Self { files, configs, validity })
     }
 }
 
@@ -144,7 +144,7 @@ fn verify_own_certificate(
     chain: &[CertificateDer<'_>],
     verifier: &dyn ClientCertVerifier,
     roots: &RootCertStore,
-    name: Option<&ServerName<'_>>,
+    name: &ServerName<'_>,
     clock: &Arc<dyn Clock>,
 ) -> Result<(), rustls::Error> {
     let (own, intermediates) = (&chain[0], &chain[1..]);
@@ -152,7 +152,7 @@ fn verify_own_certificate(
     let parsed = ParsedCertificate::try_from(own)?;
     let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
     verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now(clock), algorithms)?;
-    name.map_or(Ok(()), |name| verify_name(own, name))
+    verify_name(own, name)
 }
 
 /// Checks that an already verified certificate is valid for `name`.
@@ -192,11 +192,11 @@ mod tests {
         let (clock, key): (Arc<dyn Clock>, _) = (Arc::new(SystemClock::new()), KeyPair::generate().unwrap());
         let file = |pem: String| PemFile { setting: "file", path: String::new(), pem: pem.into_bytes() };
         let loads = |usages| {
-            let mut params = CertificateParams::default();
+            let mut params = CertificateParams::new(["node".to_owned()]).unwrap();
             params.extended_key_usages = usages;
             let pem = params.self_signed(&key).unwrap().pem();
             let files = TlsFiles { certificate: file(pem.clone()), key: file(key.serialize_pem()), ca: file(pem) };
-            TlsKeys::new(files, None, &clock).is_ok()
+            TlsKeys::new(files, &ServerName::try_from("node").unwrap(), &clock).is_ok()
         };
         let usages = [vec![], vec![ClientAuth, ServerAuth], vec![ClientAuth], vec![ServerAuth]];
         assert_eq!(usages.map(loads), [true, true, false, false]);
@@ -227,7 +227,7 @@ mod tests {
         ] {
             let [certificate, ca] = [&key, ca_key].map(|key| file(params.self_signed(key).unwrap().pem()));
             let files = TlsFiles { certificate, key: file(own_key.serialize_pem()), ca };
-            let error = TlsKeys::new(files, Some(&name), &clock).err().unwrap();
+            let error = TlsKeys::new(files, &name, &clock).err().unwrap();
             assert!(error.reason.contains(expected), "{expected}: {error}");
         }
     }

@@ -5,18 +5,18 @@
 //! *Invariants:* a role holds only for the tenants and selectors of an entry that gives it. A combined caller has no
 //! role until [`Caller::acting_as`] has chosen the entries for a request.
 //!
-//! *Not here:* reading entries (`grants`, `claims`), checking requests (`access`).
+//! *Not here:* reading entries (`entry`), checking requests (`access`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::api::http::reply::{ApiError, ErrorType};
 use crate::model::{Selectors, TenantId};
 
 /// A permission granted to a caller.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
     /// Run queries and look-ups.
@@ -32,7 +32,7 @@ pub(crate) enum Role {
     /// Delete and import the samples of a tenant, and all that `Receivers` allows.
     #[serde(rename = "tenant_admin")]
     TenantAdmin,
-    /// Operate the cluster.
+    /// All that `TenantAdmin` and `Mirror` allow. With all tenants, also operate the cluster.
     Admin,
 }
 
@@ -69,14 +69,6 @@ impl Role {
     }
 }
 
-/// The settings of the file that apply to every caller.
-#[derive(Debug, Clone, Copy, Default)]
-pub(in crate::api::http) struct Policy {
-    /// Selectors also apply to alerts, silences, rules, targets and writes.
-    pub team_access: bool,
-    pub require_mirror_role: bool,
-}
-
 /// A user, a token or the holder of a JWT.
 #[derive(Debug, Clone)]
 pub(in crate::api::http) struct Caller {
@@ -90,12 +82,11 @@ pub(in crate::api::http) struct Caller {
     pub tenants: Vec<TenantId>,
     /// The tenant of a request that names none, instead of `anonymous`.
     pub(super) implied_tenant: Option<TenantId>,
-    pub policy: Policy,
     /// What each entry gives a combined caller. Empty for other callers.
     pub(super) entries: Vec<Self>,
 }
 
-pub(super) fn only_tenant(tenants: Option<&[TenantId]>) -> Option<TenantId> {
+fn only_tenant(tenants: Option<&[TenantId]>) -> Option<TenantId> {
     if let Some([only]) = tenants { Some(only.clone()) } else { None }
 }
 
@@ -115,7 +106,6 @@ impl Caller {
             is_person: false,
             implied_tenant: only_tenant(tenants.as_deref()),
             tenants: tenants.unwrap_or_default(),
-            policy: Policy::default(),
             entries: Vec::new(),
         }
     }
@@ -195,7 +185,7 @@ impl Caller {
     }
 
     pub(in crate::api::http) fn may_mirror(&self, tenant: &TenantId) -> bool {
-        !self.policy.require_mirror_role || Role::Mirror.is_covered_by(&self.roles_in(Some(tenant)))
+        Role::Mirror.is_covered_by(&self.roles_in(Some(tenant)))
     }
 
     /// Authorises series that relabelling moves to `tenant`. Returns the selectors that confine them there.
@@ -207,16 +197,11 @@ impl Caller {
         if !acting.has_tenant(tenant) {
             return Err(self.forbidden(&format!("may not write to tenant {tenant}"), ""));
         }
-        Ok(acting.selectors.clone().filter(|_| self.policy.team_access))
+        Ok(acting.selectors.clone())
     }
 
     pub(in crate::api::http) fn may_read(&self, tenant: &TenantId) -> bool {
         self.roles_in(Some(tenant)).contains(&Role::Read)
-    }
-
-    /// Whether the login names the author of a silence, whatever the request says.
-    pub(in crate::api::http) fn is_author(&self) -> bool {
-        self.is_person || self.policy.team_access
     }
 
     /// Resolves and authorises the tenant of a request; `named` is the one in its header, if any.
@@ -242,7 +227,7 @@ impl Caller {
         let wider = role.wider().map_or_else(String::new, |wider| format!("{:?} or ", wider.as_str()));
         let cause = match (self.roles.is_empty() && self.entries.is_empty(), self.is_person) {
             (true, true) => ": the token matches no entry of access, or names no tenant in its tenants_claim",
-            (true, false) => ": give it roles under access",
+            (true, false) => ": give it roles and tenants under access",
             (false, _) => "",
         };
         self.forbidden(&format!("has no role {wider}{:?}", role.as_str()), cause)
@@ -309,8 +294,7 @@ mod tests {
 
         #[test]
         fn patterns_and_moved_series_reach_what_a_header_would(entries in vec(entry(), 0..5)) {
-            let policy = Policy { team_access: true, ..Policy::default() };
-            let person = Arc::new(Caller { policy, ..Caller::person("ada".into(), entries) });
+            let person = Arc::new(Caller::person("ada".into(), entries));
             for name in NAMES {
                 let (tenant, named) = (TenantId::new(name).unwrap(), || TenantId::new(name).ok());
                 let by_header = |role| person.acting_as(role, named()).ok().filter(|acting| acting.tenant(named()).is_ok());

@@ -3,7 +3,7 @@
 //! *Invariants:* a token needs an expiry, a listed audience and a listed public-key algorithm. Before its signature is
 //! verified, it only chooses among the configured issuers and their keys.
 //!
-//! *Not here:* fetching keys (`issuer_keys`), what a token allows (`claims`).
+//! *Not here:* fetching keys (`issuer_keys`), what a token allows (`entry`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,8 +17,11 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::caller::Caller;
-use super::claims::{ClaimRule, split, values};
+use super::claims::{split, values};
+use super::entry::Entry;
 use super::issuer_keys::{IssuerKeys, request};
+use super::remains::Remains;
+use super::restrictions::IssuerRules;
 use crate::config::http::{HttpSection, within};
 use crate::http_client::HttpClient;
 use crate::model::{Matcher, TenantId};
@@ -26,10 +29,10 @@ use crate::model::{Matcher, TenantId};
 const TIMEOUT: Duration = Duration::from_secs(5);
 const CLOCK_TOLERANCE_S: u64 = 5;
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct IssuerSection {
-    issuer: String,
+    pub(super) issuer: String,
     audiences: Vec<String>,
     jwks_url: String,
     http_config: HttpSection,
@@ -40,12 +43,15 @@ pub(super) struct IssuerSection {
     space_separated_claims: Option<Vec<String>>,
     /// Every matching entry of `access` counts, not only the first.
     combine_entries: Option<bool>,
-    access: Vec<ClaimRule>,
+    pub(super) access: Vec<Entry>,
 }
 
+#[derive(Clone)]
 pub(super) struct Issuer {
     section: IssuerSection,
-    client: HttpClient,
+    /// Those of the section, with the restrictions that it has lost.
+    rules: IssuerRules,
+    client: Arc<HttpClient>,
     keys: Arc<IssuerKeys>,
 }
 
@@ -55,23 +61,58 @@ pub(super) enum TokenError {
     NoKeys,
 }
 
-impl Issuer {
-    /// Keeps the keys that one of `previous` has. Files are relative to `dir`.
-    pub(super) fn new(mut section: IssuerSection, dir: &Path, previous: &[Self]) -> Result<Self, String> {
-        if section.issuer.is_empty() {
+impl IssuerSection {
+    pub(super) fn validate(&self) -> Result<(), String> {
+        if self.issuer.is_empty() {
             return Err("issuer is missing".into());
         }
-        if section
-            .algorithms
-            .iter()
-            .flatten()
-            .any(|a| matches!(a, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512))
-        {
+        let has_shared_key = |it: &Algorithm| matches!(it, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512);
+        if self.algorithms.iter().flatten().any(has_shared_key) {
             return Err("algorithms: only those with public keys are supported".into());
         }
-        request(if section.jwks_url.is_empty() { &section.issuer } else { &section.jwks_url })
-            .map_err(within("jwks_url"))?;
-        section.access.iter().try_for_each(ClaimRule::validate).map_err(within("access"))?;
+        request(if self.jwks_url.is_empty() { &self.issuer } else { &self.jwks_url }).map_err(within("jwks_url"))?;
+        self.access.iter().try_for_each(Entry::validate).map_err(within("access"))
+    }
+
+    /// Names one of its entries in a message.
+    pub(super) fn subject(&self, entry: &Entry) -> String {
+        format!("jwt_issuers: {}: the entry for {:?}", self.issuer, entry.claims)
+    }
+
+    /// Not errors, which would leave the previous and wider file in force.
+    pub(super) fn objections(&self) -> Vec<String> {
+        let lacks = |key| format!("jwt_issuers: {}: an entry without {key} admits nobody", self.issuer);
+        let of_entry = |entry: &Entry| match entry.claims.is_empty() {
+            true => Some(lacks("claims")),
+            false => Some(format!("{} grants nothing: add {}", self.subject(entry), entry.missing_lines()?)),
+        };
+        let of_section = self.audiences.is_empty().then(|| lacks("audiences"));
+        of_section.into_iter().chain(self.access.iter().filter_map(of_entry)).collect()
+    }
+
+    pub(super) fn own_header(&self) -> Option<String> {
+        (!self.header.is_empty()).then(|| self.header.to_ascii_lowercase())
+    }
+
+    pub(super) fn rules(&self) -> IssuerRules {
+        IssuerRules {
+            algorithms: self.algorithms.clone(),
+            space_separated_claims: self.space_separated_claims.iter().flatten().cloned().collect(),
+            combine_entries: self.combine_entries == Some(true),
+            access: self.access.clone(),
+        }
+    }
+}
+
+impl Issuer {
+    /// Keeps the keys that one of `previous` has. Files are relative to `dir`.
+    pub(super) fn new(
+        section: &IssuerSection,
+        rules: IssuerRules,
+        dir: &Path,
+        previous: &[Self],
+    ) -> Result<Self, String> {
+        let mut section = section.clone();
         section.http_config.files_mut().into_iter().for_each(|file| *file = dir.join(&*file));
         let mut http = section.http_config.http_config();
         // A redirect could leave TLS.
@@ -82,48 +123,31 @@ impl Issuer {
             .map(|old| &old.keys)
             .find(|keys| keys.issuer == section.issuer && keys.url == section.jwks_url);
         let keys = known.cloned().unwrap_or_else(|| Arc::new(IssuerKeys::new(&section.issuer, &section.jwks_url)));
-        Ok(Self { client: HttpClient::new(http, TIMEOUT).map_err(within("http_config"))?, keys, section })
+        let client = Arc::new(HttpClient::new(http, TIMEOUT).map_err(within("http_config"))?);
+        Ok(Self { section, rules, client, keys })
     }
 
-    pub(super) fn name(&self) -> &String {
-        &self.section.issuer
+    /// Revokes the entries that an invalid file no longer has. They still match, or their tokens could match later ones.
+    pub(super) fn keep_to(&mut self, remains: &Remains) {
+        let has_issuer = remains.has("issuer", &self.section.issuer);
+        for entry in &mut self.rules.access {
+            if !(has_issuer && entry.claims.iter().all(|(name, value)| remains.has(name, value))) {
+                entry.roles = None;
+            }
+        }
     }
 
-    /// Not an error, which would leave the previous and wider file in force.
-    pub(super) fn objection(&self) -> Option<String> {
-        let IssuerSection { issuer, audiences, access, .. } = &self.section;
-        let key =
-            audiences.is_empty().then_some("audiences").or_else(|| access.iter().find_map(ClaimRule::missing_key))?;
-        Some(format!("jwt_issuers: {issuer}: an entry without {key} admits nobody"))
-    }
-
-    pub(super) fn has_restricted_admin(&self) -> bool {
-        self.section.access.iter().any(ClaimRule::is_restricted_admin)
-    }
-
-    pub(super) fn has_selectors(&self) -> bool {
-        self.section.access.iter().any(ClaimRule::has_selectors)
+    /// The number of entries that give a role.
+    pub(super) fn count_entries(&self) -> usize {
+        self.rules.access.iter().filter(|entry| !entry.roles().is_empty()).count()
     }
 
     pub(super) fn matchers(&self, tenant: &TenantId) -> Vec<Matcher> {
-        self.section.access.iter().flat_map(|rule| rule.matchers(tenant)).collect()
-    }
-
-    pub(super) fn may_skip_entries(&self) -> bool {
-        self.section.combine_entries.is_none() && self.section.access.len() > 1
-    }
-
-    pub(super) fn may_miss_scopes(&self) -> bool {
-        self.section.space_separated_claims.is_none() && self.section.access.iter().any(ClaimRule::names_scopes)
+        self.rules.access.iter().flat_map(|entry| entry.matchers(tenant)).collect()
     }
 
     pub(super) async fn refresh(&self, dir: Option<&Path>) {
         self.keys.refresh(&self.client, dir).await;
-    }
-
-    /// Whether the request has the header that is set aside for this issuer's tokens.
-    pub(super) fn has_own_header(&self, headers: &HeaderMap) -> bool {
-        headers.contains_key(self.section.header.as_str())
     }
 
     /// The token of a request that claims to be of this issuer, in its own header or in `Authorization`.
@@ -138,9 +162,13 @@ impl Issuer {
         (insecure_decode_claims::<Value>(token).ok()?["iss"] == self.section.issuer).then_some(token)
     }
 
+    pub(super) fn accepts(&self, algorithm: Algorithm) -> bool {
+        self.rules.algorithms.as_deref().unwrap_or(&[Algorithm::RS256, Algorithm::ES256]).contains(&algorithm)
+    }
+
     pub(super) async fn caller(&self, token: &str, dir: Option<&Path>) -> Result<Caller, TokenError> {
         let header = jsonwebtoken::decode_header(token).map_err(|e| TokenError::Invalid(describe(&e)))?;
-        if !self.section.algorithms.as_deref().unwrap_or(&[Algorithm::RS256, Algorithm::ES256]).contains(&header.alg) {
+        if !self.accepts(header.alg) {
             return Err(TokenError::Invalid(format!("the token's algorithm {:?} is not in algorithms", header.alg)));
         }
         self.keys.restore(dir).await;
@@ -149,18 +177,23 @@ impl Issuer {
             self.refresh(dir).await;
             verdict = self.verify(token, &header);
         }
-        let mut claims = match verdict {
+        let claims = match verdict {
             Some(verdict) => verdict.map_err(TokenError::Invalid)?,
             None if self.keys.known.load().is_none() => return Err(TokenError::NoKeys),
             None => return Err(TokenError::Invalid("no known key of the issuer has signed the token".into())),
         };
+        self.holder(claims).map_err(TokenError::Invalid)
+    }
+
+    /// The caller whose verified token has `claims`.
+    pub(super) fn holder(&self, mut claims: Value) -> Result<Caller, String> {
         let names = self.section.name_claim.as_deref().into_iter().chain(["email", "preferred_username", "sub"]);
-        let name = names.flat_map(|claim| values(&claims, claim)).next().unwrap_or_else(|| self.name().clone());
-        self.section.space_separated_claims.iter().flatten().for_each(|claim| split(&mut claims, claim));
-        let counted = if self.section.combine_entries == Some(true) { usize::MAX } else { 1 };
-        let matching = self.section.access.iter().filter(|rule| rule.matches(&claims)).take(counted);
-        let entries: Result<Vec<Caller>, String> = matching.map(|rule| rule.caller(name.clone(), &claims)).collect();
-        Ok(Caller::person(name, entries.map_err(TokenError::Invalid)?))
+        let name = names.flat_map(|claim| values(&claims, claim)).next().unwrap_or_else(|| self.section.issuer.clone());
+        self.rules.space_separated_claims.iter().for_each(|claim| split(&mut claims, claim));
+        let counted = if self.rules.combine_entries { usize::MAX } else { 1 };
+        let matching = self.rules.access.iter().filter(|entry| entry.matches(&claims)).take(counted);
+        let entries: Result<Vec<Caller>, String> = matching.map(|entry| entry.caller(name.clone(), &claims)).collect();
+        Ok(Caller::person(name, entries?))
     }
 
     /// The claims; `None` if no known key has made the signature.

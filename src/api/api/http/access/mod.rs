@@ -3,28 +3,36 @@
 //! *Terms:* a *caller* is a user with a password, a named token or the holder of a JWT. It has *roles*, and may be
 //! restricted to some tenants and series.
 //!
-//! *Invariants:* a node that has never had users or tokens allows every request. Otherwise only the health and
-//! readiness paths are open. A caller restricted to tenants gets no data of other tenants, and no access to `/metrics`,
-//! the configuration or the cluster status.
+//! *Invariants:* a node that has never had logins allows every request. Otherwise only the health and readiness paths
+//! are open, and what is not granted is denied. A caller restricted to tenants gets no data of other tenants, no access
+//! to `/metrics`, the configuration or the cluster status, and changes nothing of the cluster.
 //!
-//! *Not here:* the file and TLS (`file`, `reload`, `tls`), other nodes (`peers::tls`).
+//! *Not here:* the file and TLS (`raw`, `file`, `reload`, `tls`), other nodes (`peers::tls`).
 
 mod alt_names;
 pub(super) mod caller;
 mod claims;
 mod client_auth;
+mod credentials;
+mod entry;
 mod file;
 pub(super) mod grants;
 mod issuer_keys;
 mod issuers;
+mod memory;
 mod passwords;
 mod rate_limit;
+mod raw;
 mod refusals;
 mod refused_changes;
 mod reload;
+mod remains;
+mod restrictions;
 mod sign_in;
+mod start;
 mod tls;
 mod tls_section;
+mod upgrade;
 mod yaml;
 
 use std::net::IpAddr;
@@ -54,6 +62,7 @@ use issuers::TokenError;
 use passwords::{LoginError, Passwords};
 use refusals::{Attempt, Code, Refusals};
 use refused_changes::RefusedChanges;
+use restrictions::Restrictions;
 use sign_in::SignIn;
 
 /// Paths served without authentication, because health probes have no credentials.
@@ -68,10 +77,13 @@ pub struct WebConfig(Arc<WebConfigState>);
 struct WebConfigState {
     path: Option<Arc<Path>>,
     key_dir: OnceLock<Box<Path>>,
+    /// Set once the restrictions are stored there.
+    data_dir: OnceLock<Box<Path>>,
     sign_in: OnceLock<SignIn>,
     current: ArcSwap<WebFile>,
-    /// Held from reading the file to applying it, so that an older text cannot replace a newer one.
-    loading: tokio::sync::Mutex<()>,
+    /// Held from reading the file to applying it, so that an older text cannot replace a newer one. Holds the
+    /// restrictions that the data directory has.
+    loading: tokio::sync::Mutex<Option<Restrictions>>,
     reload_successful: Gauge,
     passwords: Arc<Passwords>,
     refusals: Refusals,
@@ -80,7 +92,8 @@ struct WebConfigState {
 
 impl WebConfig {
     /// Resolves once another version of the file is in force.
-    pub(super) fn replaced(&self) -> WaitForCancellationFutureOwned {
+    #[doc(hidden)]
+    pub fn replaced(&self) -> WaitForCancellationFutureOwned {
         self.0.current.load().replaced.clone().cancelled_owned()
     }
 
@@ -107,6 +120,13 @@ impl WebConfig {
         self.0.current.load().requires_authentication
     }
 
+    /// Whether clients need a login or a certificate.
+    #[doc(hidden)]
+    pub fn authenticates_clients(&self) -> bool {
+        let file = self.0.current.load();
+        file.requires_authentication || file.server_tls.as_ref().is_some_and(|tls| tls.requires_certificates)
+    }
+
     /// The TLS acceptor for new connections, if TLS is enabled.
     pub fn tls(&self) -> Option<TlsAcceptor> {
         self.0.current.load().server_tls.as_ref().map(|server_tls| server_tls.acceptor.clone())
@@ -129,6 +149,10 @@ impl WebConfig {
             self.0.refusals.record(Code::RateLimited, attempt, message);
             return Err(ApiError::new(ErrorType::TooManyRequests, message).into_response());
         }
+        if self.0.current.load().lacks_tls {
+            let message = "the web configuration file has lost a part of tls_server_config: the node's log names it";
+            return Err(ApiError::new(ErrorType::Unavailable, message).into_response());
+        }
         if !self.requires_authentication() {
             return Ok(());
         }
@@ -150,7 +174,7 @@ impl WebConfig {
         match caller {
             Ok(caller) => {
                 attempt.caller = Some(caller.name.clone());
-                request.extensions_mut().insert(Arc::new(Caller { policy: self.0.current.load().policy, ..caller }));
+                request.extensions_mut().insert(Arc::new(caller));
                 Ok(())
             }
             // Not 429, on which Prometheus drops its samples.
@@ -178,7 +202,7 @@ impl WebConfig {
     /// Authenticates a request by its JWT, if it has one. A forwarded identity replaces the login of its proxy.
     async fn holder(&self, headers: &HeaderMap) -> Option<Result<Caller, TokenError>> {
         let file = self.0.current.load_full();
-        let is_forwarded = file.issuers.iter().any(|issuer| issuer.has_own_header(headers));
+        let is_forwarded = file.restrictions.headers.iter().any(|name| headers.contains_key(name));
         let mut verdict = is_forwarded.then(|| Err(TokenError::Invalid("the token is of no known issuer".into())));
         for issuer in &file.issuers {
             if let Some(token) = issuer.token(headers, is_forwarded)
@@ -196,7 +220,7 @@ impl WebConfig {
         let (scheme, credentials) = authorization.and_then(|text| text.split_once(' ')).ok_or(LoginError::Rejected)?;
         let mut current = self.0.current.load_full();
         let credentials = credentials.trim();
-        let token_name = || current.token_name(credentials).map(str::to_owned);
+        let token_name = || current.credentials.token_name(credentials).map(str::to_owned);
         let (mut name, login) = match scheme.to_ascii_lowercase().as_str() {
             "basic" => (None, passwords::parse_basic_auth(credentials)),
             "bearer" => (token_name(), None),
@@ -209,14 +233,14 @@ impl WebConfig {
         if name.is_none()
             && let Some((user, password)) = login
         {
-            let hash = current.basic_auth_users.get(&user).cloned();
+            let hash = current.credentials.users.get(&user).cloned();
             attempt.caller = hash.is_some().then(|| user.clone());
             self.0.passwords.verify(attempt.client, &user, password, hash.clone()).await?;
             // The user may have been revoked while the login waited.
             current = self.0.current.load_full();
-            name = (current.basic_auth_users.get(&user) == hash.as_ref()).then_some(user);
+            name = (current.credentials.users.get(&user) == hash.as_ref()).then_some(user);
         }
-        name.and_then(|name| current.grants.caller(name)).ok_or(LoginError::Rejected)
+        name.map(|name| current.grants.caller(name)).ok_or(LoginError::Rejected)
     }
 }
 
@@ -259,6 +283,12 @@ async fn require(role: Role, mut request: Request, next: Next) -> Response {
             return refusal.clone().into_response();
         }
         request.extensions_mut().insert(caller);
+    }
+    // What needs this role concerns all tenants.
+    if role == Role::Admin
+        && let Err(refusal) = check_all_tenants(request.extensions())
+    {
+        return refusal.into_response();
     }
     next.run(request).await
 }
@@ -308,5 +338,7 @@ pub(super) fn check_all_tenants(request: &Extensions) -> Result<(), ApiError> {
     }
 }
 
+#[cfg(test)]
+mod lost_lines;
 #[cfg(test)]
 mod tests;

@@ -1,21 +1,22 @@
-//! Loads the web configuration file at start-up, when it changes, and on request.
+//! Loads the web configuration file when it changes, and on request.
 //!
-//! *Invariants:* a node loads a text only after reading it twice, a pause apart, with no write in between. A file with
-//! objections keeps a node from starting. A running node loads it, so that its revocations apply, and reports them.
+//! *Invariants:* a node loads a text only after reading it twice, a pause apart, with no write in between. It loads a
+//! file with objections, so that its revocations apply, and reports them.
 //!
-//! *Not here:* what a file may change (`file`, `grants`).
+//! *Not here:* the first reading (`start`), what a file may change (`file`).
 
 use std::convert::Infallible;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
-use prometheus_client::registry::Registry;
 use tokio::time::sleep;
 
 use super::file::WebFile;
-use super::{WebConfig, WebConfigState, WebError};
+use super::restrictions::Restrictions;
+use super::{WebConfig, WebError};
 use crate::env::work::run_blocking;
 use crate::health::WebStatus;
 
@@ -31,20 +32,24 @@ const KEY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One reading of the file.
 #[derive(Clone, PartialEq)]
-struct Reading {
-    text: String,
+pub(super) struct Reading {
+    /// `None` if there is no such file.
+    text: Option<Vec<u8>>,
     modified: Option<SystemTime>,
 }
 
 impl Reading {
     async fn take(path: &Path) -> Result<Self, String> {
-        let text = tokio::fs::read_to_string(path).await.map_err(|e| e.to_string())?;
+        let text = match tokio::fs::read(path).await {
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Self { text: None, modified: None }),
+            text => text.map_err(|e| e.to_string())?,
+        };
         let metadata = tokio::fs::metadata(path).await.map_err(|e| e.to_string())?;
-        Ok(Self { text, modified: metadata.modified().ok() })
+        Ok(Self { text: Some(text), modified: metadata.modified().ok() })
     }
 
     /// Waits until the file has stopped changing.
-    async fn settled(path: &Path) -> Result<Self, String> {
+    pub(super) async fn settled(path: &Path) -> Result<Self, String> {
         let mut last = Self::take(path).await?;
         for _ in 0..SETTLE_ATTEMPTS {
             sleep(SETTLE_TIME).await;
@@ -56,43 +61,13 @@ impl Reading {
         }
         Err("the file keeps changing: write another file and rename it".to_owned())
     }
+
+    pub(super) fn into_text(self) -> Result<Vec<u8>, String> {
+        self.text.ok_or_else(|| "No such file or directory".to_owned())
+    }
 }
 
 impl WebConfig {
-    /// Reads the file. An empty path gives the default configuration.
-    pub fn open(path: &str) -> Result<Self, WebError> {
-        if path.is_empty() {
-            return Ok(Self::default());
-        }
-        Self::first(Path::new(path), std::fs::read_to_string(path).map_err(|e| e.to_string()))
-    }
-
-    /// Like [`Self::open`] for a starting node: waits until the file has stopped changing, and registers the metrics.
-    #[metrolith_macros::boxed]
-    #[doc(hidden)]
-    pub async fn start(path: &str, registry: &mut Registry) -> Result<Self, WebError> {
-        let web = match path {
-            "" => Self::default(),
-            _ => Self::first(path.as_ref(), Reading::settled(path.as_ref()).await.map(|reading| reading.text))?,
-        };
-        let help = "Whether the web configuration file was last loaded without an error";
-        registry.register("web_config_last_reload_successful", help, web.0.reload_successful.clone());
-        web.0.reload_successful.set(1);
-        web.0.refusals.register(registry);
-        Ok(web)
-    }
-
-    fn first(path: &Path, text: Result<String, String>) -> Result<Self, WebError> {
-        let invalid = |reason| WebError::new(path, reason);
-        let file = text.and_then(|text| WebFile::default().followed_by(&text, path)).map_err(invalid)?;
-        if !file.objections.is_empty() {
-            return Err(invalid(file.objections.join("; ")));
-        }
-        file.warn_of_restricted_admins();
-        let (path, current) = (Some(path.into()), Arc::new(file).into());
-        Ok(Self(Arc::new(WebConfigState { path, current, ..WebConfigState::default() })))
-    }
-
     /// Reloads the files when they change, as Prometheus does. Never returns.
     #[metrolith_macros::boxed]
     pub async fn watch(self) -> Infallible {
@@ -118,12 +93,12 @@ impl WebConfig {
         let (mut last, mut unchanged_checks, mut last_result) = (None, 0_u32, Ok(()));
         loop {
             sleep(CHECK_INTERVAL).await;
-            let _loading = self.0.loading.lock().await;
+            let mut saved = self.0.loading.lock().await;
             let reading = Reading::take(path).await;
             unchanged_checks = if last.as_ref() == Some(&reading) { unchanged_checks.saturating_add(1) } else { 0 };
-            let is_empty = reading.as_ref().is_ok_and(|reading| reading.text.is_empty());
+            let is_empty = reading.as_ref().is_ok_and(|reading| reading.text.as_ref().is_none_or(Vec::is_empty));
             if unchanged_checks >= if is_empty { EMPTY_FILE_CHECKS } else { 1 } {
-                let result = self.load(path, reading.clone()).await;
+                let result = self.load_and_save(path, reading.clone(), &mut saved).await;
                 if result != last_result {
                     last_result = result.inspect_err(log_failure);
                 }
@@ -134,43 +109,76 @@ impl WebConfig {
 
     #[doc(hidden)]
     pub fn status(&self) -> WebStatus {
-        let file = self.0.current.load();
-        let certificate = file.server_tls.as_ref().and_then(|tls| tls.validity);
-        WebStatus {
-            is_rejected: self.0.reload_successful.get() == 0,
-            certificate,
-            unrestricted: file.unrestricted.clone(),
-            missing_settings: file.missing_settings(),
-            trusts_mirrors: file.trusts_mirrors,
-        }
+        let certificate = self.0.current.load().server_tls.as_ref().and_then(|tls| tls.validity);
+        let is_rejected = self.0.reload_successful.get() == 0;
+        WebStatus { is_rejected, certificate, authenticates_clients: self.authenticates_clients() }
     }
 
     /// Reloads the files now. Logs and returns an error if they are invalid or meet objections.
     pub(crate) async fn reload(&self) -> Result<(), WebError> {
         let Some(path) = &self.0.path else { return Ok(()) };
-        let _loading = self.0.loading.lock().await;
-        self.load(path, Reading::settled(path).await).await.inspect_err(log_failure)
+        let mut saved = self.0.loading.lock().await;
+        self.load_and_save(path, Reading::settled(path).await, &mut saved).await.inspect_err(log_failure)
     }
 
-    async fn load(&self, path: &Arc<Path>, reading: Result<Reading, String>) -> Result<(), WebError> {
-        let (current, file_path) = (self.0.current.load_full(), Arc::clone(path));
-        let file = run_blocking(move || current.followed_by(&reading?.text, &file_path)).await;
-        let result = match file.map_err(|e| e.to_string()).flatten() {
-            Ok(file) => self.apply(file),
-            Err(reason) => Err(format!("{reason}. The previous file stays in force, with all its users and tokens")),
-        };
+    async fn load_and_save(
+        &self,
+        path: &Arc<Path>,
+        reading: Result<Reading, String>,
+        saved: &mut Option<Restrictions>,
+    ) -> Result<(), WebError> {
+        let loaded = self.load(path, reading, self.0.current.load_full().restrictions.clone()).await;
+        // A full disk must not keep a revocation from applying.
+        let result = loaded.and(self.save(saved).await);
         self.0.reload_successful.set(i64::from(result.is_ok()));
-        result.map_err(|reason| WebError::new(path, reason))
+        result
     }
 
-    fn apply(&self, file: WebFile) -> Result<(), String> {
-        let objections = file.objections.join("; ");
-        if file.digest != self.0.current.load().digest {
-            file.warn_of_restricted_admins();
-            self.0.current.swap(Arc::new(file)).replaced.cancel();
+    /// Loads the file with more restrictions than are in force. `watch` reports the outcome.
+    pub(super) async fn load_keeping(&self, path: &Arc<Path>, remembered: Restrictions) {
+        let is_loaded = self.load(path, Reading::settled(path).await, remembered).await.is_ok();
+        self.0.reload_successful.set(i64::from(is_loaded));
+    }
+
+    async fn load(
+        &self,
+        path: &Arc<Path>,
+        reading: Result<Reading, String>,
+        remembered: Restrictions,
+    ) -> Result<(), WebError> {
+        let error = |reason| WebError::new(path, reason);
+        let reading = reading.map_err(|reason| error(format!("{reason}. The previous file stays in force")))?;
+        let (current, file_path) = (self.0.current.load_full(), Arc::clone(path));
+        let next = run_blocking(move || successor(&current, reading.into_text(), &file_path, &remembered)).await;
+        let (next, result) = next.map_err(|e| error(e.to_string()))?;
+        if let Some(next) = next {
+            self.0.current.swap(Arc::new(next)).replaced.cancel();
             tracing::info!("reloaded the web configuration file");
         }
-        if objections.is_empty() { Ok(()) } else { Err(format!("{objections}. The rest of the file is in force")) }
+        result.map_err(error)
+    }
+}
+
+/// The next configuration if it differs from `current`, and what is wrong with the file.
+pub(super) fn successor(
+    current: &WebFile,
+    text: Result<Vec<u8>, String>,
+    path: &Path,
+    remembered: &Restrictions,
+) -> (Option<WebFile>, Result<(), String>) {
+    match text.clone().and_then(|text| current.followed_by(&text, path, remembered)) {
+        Ok(next) => {
+            let result = match next.objections.as_slice() {
+                [] => Ok(()),
+                objections => Err(format!("{}. The rest of the file is in force", objections.join("; "))),
+            };
+            let has_changed = next.digest != current.digest || next.restrictions != current.restrictions;
+            (has_changed.then_some(next), result)
+        }
+        Err(reason) => {
+            let reason = format!("{reason}. The previous file stays in force for the callers that this one still has");
+            (current.revoked_by(&text.unwrap_or_default()), Err(reason))
+        }
     }
 }
 

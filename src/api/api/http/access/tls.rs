@@ -5,6 +5,7 @@
 //!
 //! *Not here:* the certificates of clients (`client_auth`).
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{NamedGroup, ServerConfig, SupportedProtocolVersion};
 
 use super::client_auth;
+use super::restrictions::{Guard, Restrictions};
 use super::tls_section::TlsServer;
 use crate::peers::tls::Validity;
 use crate::tls::pem;
@@ -42,25 +44,17 @@ pub(super) struct ServerTls {
     /// Digest of the certificate, key and CA files.
     pub(super) digest: [u8; 32],
     pub(super) validity: Option<Validity>,
-    verifies_clients: bool,
-    restricts_names: bool,
+    /// Every client must show a certificate.
+    pub(super) requires_certificates: bool,
+    guards: BTreeMap<Guard, bool>,
 }
 
 impl ServerTls {
-    /// Why the section `next` must not replace these settings on a running node, if it merely omits a protection.
-    pub(super) fn objection_to(&self, next: Option<&TlsServer>) -> Option<&'static str> {
-        match next {
-            None => Some("tls_server_config is missing, so the previous one stays: restart the node to turn off TLS"),
-            Some(next) if self.verifies_clients && next.client_auth_type.is_empty() => Some(
-                "client_auth_type is missing, so the previous tls_server_config stays: set it to NoClientCert to admit \
-                 clients without a certificate",
-            ),
-            Some(next) if self.restricts_names && next.client_allowed_sans.is_none() => Some(
-                "client_allowed_sans is missing, so the previous tls_server_config stays: restart the node to admit \
-                 all names",
-            ),
-            Some(_) => None,
-        }
+    /// Whether a server with these settings has all the guards of TLS that are in force.
+    pub(super) fn upholds(tls: Option<&Self>, in_force: &Restrictions) -> bool {
+        let has = |guard| tls.is_some_and(|tls| tls.guards.get(&guard) == Some(&true));
+        let guards = [Guard::Tls, Guard::ClientCertificates, Guard::ClientNames];
+        guards.into_iter().all(|guard| has(guard) || !in_force.has(guard))
     }
 
     /// Rejects unknown names, also in a section that leaves TLS off.
@@ -92,8 +86,7 @@ impl ServerTls {
         let provider = Arc::new(provider(tls).map_err(in_section)?);
         let identity = pem::identity(chain, &key, &provider).map_err(|e| in_section(format!("key_file: {e}")))?;
         let verifier = client_auth::verifier(tls, ca, &provider).map_err(in_section)?;
-        let verifies_clients = verifier.offer_client_auth();
-        let restricts_names = verifies_clients && tls.client_allowed_sans.is_some();
+        let requires_certificates = verifier.client_auth_mandatory();
         let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions(tls)?);
         let server = server.map_err(|e| format!("tls_server_config: {e}: allow more cipher_suites or versions"))?;
         let mut server = server.with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(identity));
@@ -103,8 +96,8 @@ impl ServerTls {
             acceptor: Arc::new(server).into(),
             digest: digest.finalize().into(),
             validity,
-            verifies_clients,
-            restricts_names,
+            requires_certificates,
+            guards: tls.guards(),
         })
     }
 }

@@ -1,9 +1,11 @@
 //! The section `tls_server_config`, as written.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::Deserialize;
 
+use super::restrictions::Guard;
 use super::yaml::list;
 
 /// Server TLS settings, with Prometheus' names.
@@ -33,6 +35,20 @@ impl TlsServer {
         [&self.cert_file, &self.key_file, &self.client_ca_file].iter().any(|file| !file.as_os_str().is_empty())
             || [&self.cert, &self.key, &self.client_ca, &self.client_auth_type].iter().any(|text| !text.is_empty())
             || self.lists_names()
+    }
+
+    /// The guards that the section sets or turns off.
+    pub(super) fn guards(&self) -> BTreeMap<Guard, bool> {
+        let mut guards = BTreeMap::from([(Guard::Tls, true)]);
+        match self.client_auth_type.as_str() {
+            "" => {}
+            "NoClientCert" => guards.extend([(Guard::ClientCertificates, false), (Guard::ClientNames, false)]),
+            _ => {
+                guards.insert(Guard::ClientCertificates, true);
+                guards.extend(self.client_allowed_sans.as_ref().map(|_| (Guard::ClientNames, true)));
+            }
+        }
+        guards
     }
 
     pub(super) fn lists_names(&self) -> bool {

@@ -35,8 +35,12 @@ pub(super) fn tenant_routes() -> Router<App> {
         .route("/imports/{id}/commit", post(boxed(imports::commit)).layer(large_body))
 }
 
-/// Below `/api/v1/admin`.
+/// Below `/api/v1/admin`, for an admin of all tenants.
 pub(super) fn routes() -> Router<App> {
+    cluster_routes().merge(all_tenants_routes())
+}
+
+fn cluster_routes() -> Router<App> {
     Router::new()
         .route("/flush", post(boxed(node::flush)))
         .route("/compact", post(boxed(node::compact)))
@@ -49,8 +53,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/cluster/flush", post(boxed(cluster_flush::flush)))
 }
 
-/// Below `/api/v1/admin`, for callers that are not restricted to tenants.
-pub(super) fn all_tenants_routes() -> Router<App> {
+fn all_tenants_routes() -> Router<App> {
     let large_body = DefaultBodyLimit::max(imports::MAX_BODY_BYTES);
     Router::new()
         .route(
@@ -74,7 +77,7 @@ pub(super) fn all_tenants_routes() -> Router<App> {
         .route("/archive/imports/{id}/files/{group}/{name}", put(boxed(recovery::upload)).layer(large_body))
 }
 
-/// Like [`all_tenants_routes`], for callers that may also read samples and rules.
+/// Like [`routes`], for callers that may also read samples and rules.
 pub(super) fn backup_routes() -> Router<App> {
     let large_body = DefaultBodyLimit::max(imports::MAX_BODY_BYTES);
     Router::new()

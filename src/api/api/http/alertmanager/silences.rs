@@ -60,7 +60,7 @@ pub(super) fn select(snapshot: &Snapshot, params: &Params) -> Result<Vec<ListedS
 pub(super) async fn set(context: Context, request: Parts, body: Body) -> Result<Json<Value>, Failure> {
     let (body, _) = context.json_body(&request.headers, body, SMALL_BODY_BYTES).await?;
     let mut silence = decode::silence(&body)?;
-    let author = request.extensions.get::<Arc<Caller>>().filter(|caller| caller.is_author());
+    let author = request.extensions.get::<Arc<Caller>>();
     if let Some((caller, user)) = author.zip(user_name(&context.app, &request)) {
         // Any caller can send `ui.user_header`, so the login stands beside that name.
         let is_login = caller.is_person || user == caller.name;

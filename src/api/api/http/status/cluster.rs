@@ -63,6 +63,7 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
         "cluster": state.cluster.map(|id| id.to_string()),
         "bucket": state.bucket,
         "drill": state.is_drill(),
+        "nodeAuthentication": app.cluster.peers.tls().method(),
         "applied": state.applied,
         "epoch": state.shard_map.epoch.0,
         "shards": state.shard_map.shards,

@@ -92,9 +92,5 @@ fn add_restrictions(session: &mut Value, reader: &Arc<Caller>, tenant: Option<Te
             session[key] = json!(selectors.texts());
         }
     }
-    for (key, is_on) in [("teamAccess", reader.policy.team_access), ("fixedAuthor", reader.is_author())] {
-        if is_on {
-            session[key] = true.into();
-        }
-    }
+    session["fixedAuthor"] = true.into();
 }

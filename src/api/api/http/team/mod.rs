@@ -1,9 +1,8 @@
 //! What a team owns besides the series that it reads: alerts, silences, rules, targets and what it writes.
 //!
-//! *Terms:* a *team* is a caller that has selectors, under the setting `team_access`.
+//! *Terms:* a *team* is a caller that has selectors.
 //!
-//! *Invariants:* the node that has the request applies the selectors, so other nodes need not know them. Without
-//! `team_access`, `restriction` lets a caller with selectors reach none of these routes but those that write.
+//! *Invariants:* the node that has the request applies the selectors, so other nodes need not know them.
 //!
 //! *Not here:* which routes serve a team (`restriction`), its samples (`ingest::limits::own_series`).
 
@@ -28,8 +27,7 @@ pub(super) struct Team(pub Option<Arc<Selectors>>);
 
 impl Team {
     pub(super) fn of(request: &Extensions) -> Self {
-        let caller = request.get::<Arc<Caller>>().filter(|caller| caller.policy.team_access);
-        Self(caller.and_then(|caller| caller.selectors.clone()))
+        Self(request.get::<Arc<Caller>>().and_then(|caller| caller.selectors.clone()))
     }
 
     pub(super) fn is_restricted(&self) -> bool {
