@@ -90,7 +90,7 @@ enum Command {
         /// Node names or ids
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Remove nodes even if replicas are still placed on them; for machines that are permanently lost
+        /// Remove nodes that are permanently lost, although replicas are placed on them. Refused if one answers
         #[arg(long)]
         force: bool,
         /// Abandon unavailable shards, after saving what living replicas and the archive hold of them. List

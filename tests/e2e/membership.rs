@@ -58,11 +58,18 @@ async fn a_removed_or_foreign_node_exits_with_the_reason() {
     cluster.set(2, "node-name", "n2");
     let api = &cluster.apis()[0];
     let (status, message) = api.post("/api/v1/admin/cluster/remove?node=n1&force=true", &[], Vec::new()).await.unwrap();
-    assert!(status == 400 && message.contains("start"), "removal must preserve the quorum: {status} {message}");
+    assert!(status == 400 && message.contains("node n1 answers"), "{status} {message}");
     cluster.restart(2).await;
     cluster.wait_until_converged().await;
 
-    // A node that is removed while running hands over the groups that it leads.
+    // No confirmation forces out a node that has returned.
+    for confirmation in ["fewer_copies", "lose_data"] {
+        let remove = format!("/api/v1/admin/cluster/remove?node=n2&force=true&{confirmation}=true");
+        let (status, message) = api.post(&remove, &[], Vec::new()).await.unwrap();
+        assert!(status == 400 && message.contains("node n2 answers"), "{status} {message}");
+    }
+    assert_eq!(cluster.status().await.unwrap()["nodes"][2]["status"], "active");
+    cluster.stop(2).await;
     let (status, message) = api.post("/api/v1/admin/cluster/remove?node=n2&force=true", &[], Vec::new()).await.unwrap();
     let warning = "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing";
     assert!(status == 400 && message.contains(warning) && message.contains("fewer_copies=true"), "{status} {message}");
@@ -73,7 +80,6 @@ async fn a_removed_or_foreign_node_exits_with_the_reason() {
         ledger.write(&cluster.apis()[0], METRIC, 0..50, t).await.then_some(())
     })
     .await;
-    cluster.stop(2).await;
     let message = cluster.setup(2).start_expecting_failure().await;
     assert!(message.contains("does not take this node back") && message.contains("empty data directory"), "{message}");
 

@@ -4,7 +4,7 @@
 //! empty disk has taken over its name.
 //!
 //! *Invariants:* a change returns once meta has committed it. No change reduces a shard's replicas or loses data unless
-//! the operator allows it, and a shard that responds is never abandoned.
+//! the operator allows it. A shard that responds is never abandoned, and a node that responds is never forced out.
 //!
 //! *Not here:* HTTP (`api::http::status::cluster`), applying commands (`state`), choosing replicas (`placement`).
 
@@ -44,7 +44,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 pub enum Removal {
     /// The nodes must hold no voters.
     Drained,
-    /// Every group must be able to continue without the nodes.
+    /// The nodes must not respond, and every group must be able to continue without them.
     Forced,
     /// Like `Forced`, after abandoning the shards that do not respond.
     LosingData,
@@ -86,6 +86,9 @@ impl ClusterAdmin<'_> {
         allow_fewer_copies: bool,
     ) -> Result<(), Error> {
         let (force, lose_data) = (removal != Removal::Drained, removal == Removal::LosingData);
+        if force {
+            self.check_silent(nodes).await?;
+        }
         if lose_data {
             self.abandon_unreachable_shards(nodes).await?;
         }
@@ -94,6 +97,10 @@ impl ClusterAdmin<'_> {
         // Accepting data loss implies accepting fewer copies.
         if !allow_fewer_copies && !lose_data {
             self.check_copies(&commands).await?;
+        }
+        if force {
+            // The checks above can take long enough for a node to return.
+            self.check_silent(nodes).await?;
         }
         for command in commands {
             self.propose(command).await?;
@@ -144,6 +151,17 @@ impl ClusterAdmin<'_> {
         }
         let is_available = |node| !is_urgent || reachable.len() < replicas || reachable.contains(&node);
         self.begin_epoch(state, (state.shard_map.shards, widths), &is_available).await
+    }
+
+    /// Fails if one of the nodes responds. The operator may have decided from a status that is no longer true.
+    async fn check_silent(&self, nodes: &BTreeSet<NodeId>) -> Result<(), Error> {
+        let reachable = self.meta.reachable_nodes().await;
+        let Some(node) = nodes.intersection(&reachable).next() else { return Ok(()) };
+        let name = self.meta.views.current().name_of(*node);
+        Err(conflict(format!(
+            "node {name} answers, and force is only for dead nodes: drain it and remove it without force, or stop it \
+             first"
+        )))
     }
 
     /// Fails if groups depend on the nodes. Retries while groups that lost their leader elect another, as they also do
