@@ -285,6 +285,7 @@ async fn start_storage(
     let cache = components.cache().await?;
     let roles = components.start_roles(&shards, Some(cache.clone()), background)?;
     components.monitor_ingest(&roles.ingest, background);
+    startup::unless_failed(&components.host, rejection, components.await_founding(router)).await?;
     let recovery = components.start_archive(&roles.ingest, background);
     let had_bucket =
         startup::unless_failed(&components.host, rejection, components.await_replay(&recovery, router, is_new))

@@ -41,6 +41,11 @@ impl JoinList {
         self.all.is_empty()
     }
 
+    /// How many different addresses the list has.
+    pub(super) fn node_count(&self) -> usize {
+        self.all.iter().collect_tree::<BTreeSet<_>>().len()
+    }
+
     /// Whether this node is first in the list, and so bootstraps the cluster if none exists.
     pub(super) fn is_first(&self) -> bool {
         self.all.first().is_some_and(|first| !self.others.contains(first))
@@ -144,6 +149,7 @@ mod tests {
         assert!(first.is_first() && first.others == ["n1:9095", "n2:9095"]);
         assert!(!JoinList::parse(LIST, "n1:9095").is_first());
         assert!(!JoinList::parse(LIST, "n3:9095").is_first(), "an unlisted node never bootstraps");
+        assert_eq!([first.node_count(), JoinList::parse("a:1,b:1,b:1", "a:1").node_count()], [3, 2]);
         assert!(JoinList::parse(" ,", "n0:9095").is_empty() && !JoinList::parse("", "n0:9095").is_first());
     }
 

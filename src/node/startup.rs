@@ -258,6 +258,10 @@ pub(super) async fn bootstrap_cluster(
     if let Some(entry) = drill.context("look for the mark of a drill in the bucket")? {
         meta.propose(entry).await.context("record whether the cluster is a drill")?;
     }
+    let listed = JoinList::parse(&config.join, address).node_count();
+    if let Some(entry) = meta::founding::first_entry(listed, config.replication | 1, &views.current()) {
+        meta.propose(entry).await.context("record how many nodes the new cluster waits for")?;
+    }
     let table_count = restored.tables.len();
     let node = meta::Node {
         id: FIRST_NODE_ID,

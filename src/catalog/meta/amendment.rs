@@ -3,7 +3,8 @@
 //! ```text
 //! kinds    25 set replication, 26 follow a table, 27 set the end of a drill, 28 forget a table,
 //!          29 init with all tenants at home (level 14), 30 reshard with widths (level 14),
-//!          31 set the restrictions of the web configuration (level 15)
+//!          31 set the restrictions of the web configuration (level 15),
+//!          32 set the founders (level 15)
 //! ```
 
 use std::collections::BTreeMap;
@@ -42,6 +43,8 @@ pub enum Amendment {
         widths: BTreeMap<TenantId, u32>,
     },
     SetRestrictions(Bytes),
+    /// Begins the founding of a cluster, or ends it with 0. Only in a cluster that began at level 15 or later.
+    SetFounders(u32),
 }
 
 /// The entry that starts an epoch, in the oldest format that can hold its widths.
@@ -59,6 +62,7 @@ impl Amendment {
         let mut w = FieldWriter::default();
         match self {
             Self::SetDrillEnd(end_ms) => w.number(VERSION).number(27).signed(*end_ms),
+            Self::SetFounders(nodes) => w.number(VERSION).number(32).number(u64::from(*nodes)),
             Self::ForgetTable(tenant) => w.number(VERSION).number(28).text(tenant.as_str()),
             Self::SetRestrictions(encoded) => w.number(VERSION).number(31).bytes(encoded),
             Self::SetReplication(copies) => w.number(VERSION).number(25).number(u64::from(*copies)),
@@ -89,6 +93,7 @@ impl Amendment {
                 Self::Reshard { epoch, shards, widths: r.widths()? }
             }
             31 => Self::SetRestrictions(r.bytes()?),
+            32 => Self::SetFounders(r.number32()?),
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end().map(|()| amendment)
@@ -102,6 +107,7 @@ impl Amendment {
             }
             Self::SetRestrictions(encoded) => state.restrictions = encoded,
             Self::SetDrillEnd(end_ms) => state.set_drill_end(end_ms),
+            Self::SetFounders(nodes) => state.set_founders(nodes),
             Self::ForgetTable(tenant) => drop(state.tables.remove(&tenant)),
             Self::SetReplication(copies) => state.replication = copies.max(1),
             Self::FollowTable { tenant, id, version } => {

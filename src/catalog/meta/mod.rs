@@ -44,6 +44,8 @@ pub mod credentials;
 pub mod drill;
 #[doc(hidden)]
 pub mod editor;
+#[doc(hidden)]
+pub mod founding;
 pub(crate) mod horizons;
 #[doc(hidden)]
 pub mod leases;

@@ -200,3 +200,34 @@ async fn a_shared_join_list_bootstraps_one_cluster_even_if_the_first_node_loses_
     until("the old node to be removed", TIMEOUT, try_remove).await;
     wait_for_nodes(&nodes, 0, &["n1", "n2", "n0"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_of_three_acknowledges_no_write_with_one_copy() {
+    let mut nodes = Nodes::new(3);
+    let t = now_ms();
+    let body = encode(&[(vec![("__name__", "first".to_owned())], vec![(t, 1.0)])]);
+    let headers = [("content-type", "application/x-protobuf"), ("content-encoding", "snappy")];
+    let write = async |api: Api| api.post("/api/v1/write", &headers, body.clone()).await.map(|(status, _)| status).ok();
+    // The third node lets the first create the cluster, and dies before it can join.
+    nodes.start(0);
+    nodes.start(2);
+    nodes.wait_for_log(0, "before creating the cluster").await;
+    nodes.kill(2);
+    nodes.start(1);
+    for n in [0, 1] {
+        nodes.wait_for_log(n, "2 of the 3 nodes in join have joined").await;
+        assert_eq!(write(nodes.api(n)).await, Some(503));
+    }
+    nodes.kill(0);
+    std::fs::remove_file(nodes.node_dir(0).join("metrolith.log")).unwrap();
+    nodes.start(0);
+    nodes.wait_for_log(0, "takes no writes until it has three copies").await;
+    assert_eq!(write(nodes.api(0)).await, Some(503), "a restart does not end the wait");
+
+    nodes.start(2);
+    until("the first write", TIMEOUT, || async { (write(nodes.api(0)).await? == 204).then_some(()) }).await;
+    nodes.kill(0);
+    nodes.lose_disk(0);
+    let found = until("an answer without the first node", TIMEOUT, || async { nodes.api(1).instant("first", t).await.ok() });
+    assert_eq!(found.await[0]["value"][1], "1");
+}
