@@ -21,6 +21,7 @@ mod archive;
 mod background;
 mod bootstrap;
 mod bucket;
+mod bucket_location;
 mod catch_up;
 mod clocks;
 mod compat;
@@ -282,6 +283,7 @@ async fn start_storage(
     components.exit_on_take_over(rejection, background);
     components.persist_horizons(background);
     components.persist_generation(background);
+    components.watch_bucket_location(background);
     let cache = components.cache().await?;
     let roles = components.start_roles(&shards, Some(cache.clone()), background)?;
     components.monitor_ingest(&roles.ingest, background);

@@ -339,10 +339,14 @@ impl Config {
         TenantId::new(&self.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous())
     }
 
-    /// The bucket of a new cluster that is told none.
+    /// The bucket of a new cluster that is told none. A bucket that has moved out of a lost data directory counts, so
+    /// that a node which starts there again does not ignore its cluster's history.
     #[doc(hidden)]
     pub fn default_bucket(&self) -> Result<String, Error> {
-        bucket_url(&format!("file://{}", self.data_dir.join("bucket").display()))
+        let dir = self.data_dir.join(DEFAULT_BUCKET);
+        let inside = bucket_url(&format!("file://{}", dir.display()))?;
+        let is_in_use = |url: &String| Path::new(url.trim_start_matches("file://")).join("_metrolith").exists();
+        Ok(bucket_beside(&inside).filter(|url| !dir.exists() && is_in_use(url)).unwrap_or(inside))
     }
 
     /// Fills in the defaults that depend on other settings or on the host.
@@ -366,6 +370,17 @@ impl Config {
         }
         Ok(())
     }
+}
+
+/// The name of the default bucket in the data directory.
+const DEFAULT_BUCKET: &str = "bucket";
+
+/// Where a default bucket moves when its cluster grows: from `file://DIR/bucket` to `file://DIR-bucket`.
+#[doc(hidden)]
+pub fn bucket_beside(url: &str) -> Option<String> {
+    let dir = Path::new(url.strip_prefix("file://")?);
+    let data_dir = dir.parent().filter(|data_dir| dir.ends_with(DEFAULT_BUCKET) && data_dir.file_name().is_some())?;
+    Some(format!("file://{}-{DEFAULT_BUCKET}", data_dir.display()))
 }
 
 /// Converts a bucket directory to an absolute `file://` URL; other values are returned unchanged.

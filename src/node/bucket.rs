@@ -31,7 +31,7 @@ use crate::store::DEPOSED;
 use crate::store::catalog::HorizonFile;
 use crate::store::catalog::tables::newest_version;
 use crate::store::generation::{Generation, Marker};
-use crate::store::{self, Bucket, layout};
+use crate::store::{self, Bucket, layout, relocation};
 
 /// Timeout for reading the bucket's owner at start-up.
 pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,11 +50,12 @@ pub(super) async fn open(config: &LiveConfig, identity: Option<&NodeIdentity>) -
     let Some(me) = identity.filter(|me| !me.bucket.is_empty()) else {
         return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
     };
-    if !config.bucket.is_empty() && me.bucket != config.bucket {
-        if is_owned_by(&config.bucket, &me.cluster).await {
-            return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
+    let cluster = &me.cluster;
+    let (own, told) = (&present_location(&me.bucket, cluster).await, &present_location(&config.bucket, cluster).await);
+    if !told.is_empty() && own != told && !relocation::is_link_to(told, own) {
+        if is_owned_by(told, cluster).await {
+            return Ok(Bucket::open(told).map_err(config_error)?);
         }
-        let (own, told, cluster) = (&me.bucket, &config.bucket, &me.cluster);
         if *told == config.default_bucket()? && !config.reloaded().origins.contains_key("bucket") {
             tracing::warn!(used = own, "setting bucket: the default is not this cluster's bucket, and is not used");
         } else if normalised(told) != normalised(own) {
@@ -66,7 +67,16 @@ pub(super) async fn open(config: &LiveConfig, identity: Option<&NodeIdentity>) -
         }
     }
     // This bucket has worked before, so the exit code must let a service manager try again.
-    Bucket::open(&me.bucket).map_err(|e| anyhow::anyhow!("{e}: check that it is mounted and accessible"))
+    Bucket::open(own).map_err(|e| anyhow::anyhow!("{e}: check that it is mounted and accessible"))
+}
+
+/// Returns `url`, or where the cluster's bucket is if it has moved out of the data directory there. The link that it
+/// left is lost with that directory.
+async fn present_location(url: &str, cluster: &str) -> String {
+    let Some(beside) = config::bucket_beside(url) else { return url.to_owned() };
+    let has_moved = is_owned_by(&beside, cluster).await
+        && (relocation::is_link_to(url, &beside) || !is_owned_by(url, cluster).await);
+    if has_moved { beside } else { url.to_owned() }
 }
 
 /// Another spelling of its own bucket must not keep a node from starting while that bucket is unavailable.
@@ -76,7 +86,7 @@ fn normalised(url: &str) -> String {
 }
 
 /// Whether the bucket's owner marker names `cluster`.
-async fn is_owned_by(url: &str, cluster: &str) -> bool {
+pub(super) async fn is_owned_by(url: &str, cluster: &str) -> bool {
     // Opening a missing directory would create it.
     if url.strip_prefix("file://").is_some_and(|dir| !Path::new(dir).is_dir()) {
         return false;
@@ -99,7 +109,9 @@ pub(super) async fn resolve_location(
     }
     let (state, new_url) = (meta.views.current(), bucket.url().to_owned());
     let current_url = if state.bucket.is_empty() { me.bucket.clone() } else { state.bucket.clone() };
-    if current_url != new_url && state.nodes.len() > 1 {
+    // A directory that left a link is no copy, and needs no check.
+    let is_new_to_meta = current_url != new_url && relocation::moved_from(&current_url).as_ref() != Some(&new_url);
+    if is_new_to_meta && state.nodes.len() > 1 {
         if is_owned_by(&current_url, &me.cluster).await {
             bail!(PermanentFailure(format!(
                 "setting bucket: {new_url} is a copy of {current_url}, which the cluster uses. Set bucket to {current_url}; or, to \
@@ -111,7 +123,7 @@ pub(super) async fn resolve_location(
             bail!("cannot move the bucket from {current_url} to {new_url}: upgrade all nodes first");
         }
     }
-    if current_url != new_url {
+    if is_new_to_meta {
         // The replayed log may not have the newest table versions yet.
         meta.barrier().await.context("check the bucket's new location, which needs a majority of the nodes")?;
         check_up_to_date(&bucket, &meta.views.current(), &current_url).await?;

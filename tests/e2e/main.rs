@@ -26,6 +26,7 @@ mod disasters;
 mod discovery;
 mod drill;
 mod explaining;
+mod growing;
 mod health;
 mod hostile;
 mod influx;

@@ -1,13 +1,15 @@
 //! Checks a new node before it is proposed to meta.
 //!
-//! *Invariants:* a member that still responds is never replaced, and an unreachable node is never admitted. A node
-//! retries after `Unavailable`, and gives up after `Invalid`.
+//! *Invariants:* a member that still responds is never replaced, and an unreachable node is never admitted. A single
+//! node gets no partner while its data directory holds the bucket. A node retries after `Unavailable`, and gives up
+//! after `Invalid`.
 //!
 //! *Not here:* names and buckets, which `state` checks when it applies the join.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use super::bucket_location;
 use super::client::Client;
 use super::cluster::Node;
 use super::command::Command;
@@ -47,7 +49,12 @@ pub async fn check_new_node(meta: &Client, request: &JoinRequest) -> Result<(), 
     peers::check_listening(address, PROBE_TIMEOUT).await.map_err(|e| {
         let text = format!("cannot connect to the node's advertised address {address} (setting grpc_advertise): {e}");
         Error::new(Kind::Unavailable, text)
-    })
+    })?;
+    // A larger cluster must be able to replace its nodes wherever its bucket is.
+    if meta.views.current().stateful_nodes().count() == 1 && !roles_of(&request.version).is_stateless() {
+        bucket_location::keep_apart(meta, Some(address)).await?;
+    }
+    Ok(())
 }
 
 /// An older node would fail at the first entry or snapshot that it does not know, and hold back the cluster's level.

@@ -26,6 +26,8 @@ pub mod admission;
 pub mod amendment;
 pub(crate) mod barrier;
 #[doc(hidden)]
+pub mod bucket_location;
+#[doc(hidden)]
 pub mod capacity;
 #[doc(hidden)]
 pub mod client;

@@ -48,6 +48,9 @@ pub const ELECTIONS: u32 = 6;
 /// The bucket may be moved.
 pub const MOVED_BUCKET: u32 = 6;
 
+/// Running nodes follow a bucket that moves out of a data directory.
+pub const BUCKET_APART: u32 = 15;
+
 /// Tables may hold deletes, shards apply them, and commits may be conditional.
 pub(crate) const DELETES: u32 = 7;
 

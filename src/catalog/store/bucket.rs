@@ -27,7 +27,6 @@ use futures::StreamExt;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
@@ -82,6 +81,8 @@ pub struct Bucket {
     /// `store` with a short idle timeout on reads, for queries.
     fail_fast: Arc<dyn ObjectStore>,
     url: Arc<str>,
+    /// `store`, if that is a directory.
+    pub(super) mounted: Option<Arc<MountedStore>>,
     counts: RequestCounts,
     pub(super) fence: Option<Arc<Fence>>,
     pub(super) versioning: Arc<Versioning>,
@@ -148,8 +149,8 @@ impl Bucket {
             return Err(invalid_url("no directory".into()));
         }
         std::fs::create_dir_all(dir).map_err(|e| invalid_url(e.to_string()))?;
-        let store = LocalFileSystem::new_with_prefix(dir).map_err(|e| invalid_url(e.to_string()))?.with_fsync(true);
-        Ok(Self::over(Arc::new(MountedStore::new(store, dir)), &format!("file://{}", dir.display())))
+        let store = Arc::new(MountedStore::open(dir).map_err(|e| invalid_url(e.to_string()))?);
+        Ok(Self { mounted: Some(Arc::clone(&store)), ..Self::over(store, &format!("file://{}", dir.display())) })
     }
 
     /// Wraps any object store. `url` appears in messages, and a `file://` URL marks the store as a directory.
@@ -161,7 +162,7 @@ impl Bucket {
             false => Arc::new(FailFastStore::over(Arc::clone(&store), Arc::clone(&url))),
         };
         let (counts, versioning, troubles, problems) = Default::default();
-        Self { store, fail_fast, url, counts, fence: None, versioning, troubles, problems }
+        Self { store, fail_fast, url, mounted: None, counts, fence: None, versioning, troubles, problems }
     }
 
     /// Returns a handle for queries: a stalled read fails quickly, with an error that names the bucket.
@@ -169,9 +170,9 @@ impl Bucket {
         Self { store: Arc::clone(&self.fail_fast), ..self.clone() }
     }
 
-    /// The URL that the bucket was opened with; contains no credentials.
+    /// The URL that the bucket was opened with, or has moved to; contains no credentials.
     pub fn url(&self) -> &str {
-        &self.url
+        self.mounted.as_ref().and_then(|store| store.moved_url()).unwrap_or(&self.url)
     }
 
     /// The HTTP requests since the last call, and those among them that failed. Each retry counts.
@@ -182,7 +183,7 @@ impl Bucket {
 
     /// The local path, if the bucket is a directory.
     pub fn directory(&self) -> Option<&FsPath> {
-        self.url.strip_prefix("file://").map(FsPath::new)
+        self.url().strip_prefix("file://").map(FsPath::new)
     }
 
     /// The underlying store, for range reads.

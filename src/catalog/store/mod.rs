@@ -50,6 +50,8 @@ mod owner;
 mod policies;
 mod register;
 #[doc(hidden)]
+pub mod relocation;
+#[doc(hidden)]
 pub mod staged;
 mod transport;
 mod versioning;

@@ -4,11 +4,11 @@
 //! unmounted. Writes then fail, because the next mount would hide their files. Reads report a missing file as
 //! unavailable instead of not found.
 //!
-//! *Not here:* bucket ownership (`owner`), other object stores (`bucket`).
+//! *Not here:* bucket ownership (`owner`), other object stores (`bucket`), moving the directory (`relocation`).
 
 use std::fmt;
 use std::path::{Path as FsPath, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::StreamExt;
@@ -23,27 +23,56 @@ use object_store::{
 use super::layout;
 
 #[derive(Debug)]
-pub(super) struct MountedStore {
-    inner: LocalFileSystem,
+struct Root {
+    store: LocalFileSystem,
     owner_file: PathBuf,
+    url: String,
+}
+
+impl Root {
+    fn open(dir: &FsPath) -> Result<Self> {
+        let store = LocalFileSystem::new_with_prefix(dir)?.with_fsync(true);
+        Ok(Self { store, owner_file: dir.join(layout::OWNER), url: format!("file://{}", dir.display()) })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct MountedStore {
+    first: Root,
+    /// A bucket leaves its data directory only once.
+    moved: OnceLock<Root>,
     /// Whether the owner file has been seen.
     owner_seen: Arc<AtomicBool>,
 }
 
 impl MountedStore {
-    /// Wraps `inner`, which must be rooted at `dir`.
-    pub(super) fn new(inner: LocalFileSystem, dir: &FsPath) -> Self {
-        Self { inner, owner_file: dir.join(layout::OWNER), owner_seen: Arc::default() }
+    pub(super) fn open(dir: &FsPath) -> Result<Self> {
+        Ok(Self { first: Root::open(dir)?, moved: OnceLock::new(), owner_seen: Arc::default() })
+    }
+
+    /// Sends all further requests to `dir`, which must be the same directory under a new name.
+    pub(super) fn follow(&self, dir: &FsPath) -> Result<()> {
+        let root = Root::open(dir)?;
+        self.moved.get_or_init(|| root);
+        Ok(())
+    }
+
+    pub(super) fn moved_url(&self) -> Option<&str> {
+        self.moved.get().map(|root| root.url.as_str())
+    }
+
+    fn root(&self) -> &Root {
+        self.moved.get().unwrap_or(&self.first)
     }
 
     /// Fails if the owner file has disappeared, which indicates that the directory is unmounted.
     async fn check_mounted(&self) -> Result<()> {
-        if tokio::fs::try_exists(&self.owner_file).await.unwrap_or(false) {
+        if tokio::fs::try_exists(&self.root().owner_file).await.unwrap_or(false) {
             self.owner_seen.store(true, Ordering::Relaxed);
         } else if self.owner_seen.load(Ordering::Relaxed) {
             let reason = format!(
                 "{} is gone: is the directory mounted? If it is lost, restore a backup to it, or else write the cluster's id to that file",
-                self.owner_file.display()
+                self.root().owner_file.display()
             );
             return Err(Error::Generic { store: "directory", source: reason.into() });
         }
@@ -53,7 +82,7 @@ impl MountedStore {
 
 impl fmt::Display for MountedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.inner, f)
+        fmt::Display::fmt(&self.root().store, f)
     }
 }
 
@@ -61,16 +90,16 @@ impl fmt::Display for MountedStore {
 impl ObjectStore for MountedStore {
     async fn put_opts(&self, key: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         self.check_mounted().await?;
-        self.inner.put_opts(key, payload, options).await
+        self.root().store.put_opts(key, payload, options).await
     }
 
     async fn put_multipart_opts(&self, key: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
         self.check_mounted().await?;
-        self.inner.put_multipart_opts(key, options).await
+        self.root().store.put_multipart_opts(key, options).await
     }
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
-        match self.inner.get_opts(key, options).await {
+        match self.root().store.get_opts(key, options).await {
             Err(missing @ Error::NotFound { .. }) => {
                 self.check_mounted().await?;
                 Err(missing)
@@ -91,25 +120,25 @@ impl ObjectStore for MountedStore {
                 owner_seen.store(false, Ordering::Relaxed);
             }
         });
-        self.inner.delete_stream(keys.boxed())
+        self.root().store.delete_stream(keys.boxed())
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.inner.list(prefix)
+        self.root().store.list(prefix)
     }
 
     fn list_with_offset(&self, prefix: Option<&Path>, offset: &Path) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.inner.list_with_offset(prefix, offset)
+        self.root().store.list_with_offset(prefix, offset)
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
         self.check_mounted().await?;
-        self.inner.list_with_delimiter(prefix).await
+        self.root().store.list_with_delimiter(prefix).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         self.check_mounted().await?;
-        self.inner.copy_opts(from, to, options).await
+        self.root().store.copy_opts(from, to, options).await
     }
 }
 

@@ -78,7 +78,7 @@ section! {
         replace_after: Duration = secs(600), within secs(5), hours(240);
         /// Long-term storage: a directory, `s3://bucket/prefix`, `gs://…` or `az://…`. Credentials come from the usual
         /// environment variables. For a new node, empty means `file://<data_dir>/bucket`, or the cluster's bucket if
-        /// `join` is set.
+        /// `join` is set. That default moves to `<data_dir>-bucket` when a second node joins.
         bucket: String = String::new();
         /// The id of a cluster that is gone for good. A new cluster takes over its bucket, with all the data in it.
         take_over_bucket: String = String::new();

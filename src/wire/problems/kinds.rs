@@ -143,6 +143,8 @@ kinds! {
          there.";
     BUCKET_DEGRADED: "bucket_degraded", WARNING, "MetrolithBucketDegraded",
         "Check the load and the request limits of the object store, and the network to it.";
+    BUCKET_AT_RISK: "bucket_at_risk", WARNING, "MetrolithBucketAtRisk",
+        "Make a backup. Then move the bucket to storage of its own, or remove the rule that expires its objects.";
     BUCKET_VERSIONED: "bucket_versioned", WARNING, "MetrolithBucketVersioned",
         "Add a lifecycle rule that removes noncurrent versions and delete markers (docs/buckets.md). If there is one, \
          set `store.old_versions_expire`.";

@@ -29,6 +29,8 @@ pub enum Source {
     Checks,
     Bucket,
     BucketVersions,
+    BucketExpiry,
+    BucketLocation,
     RuleGroups,
     RuleInputs,
     LateSamples,

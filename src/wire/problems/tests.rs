@@ -38,6 +38,7 @@ const RULES: &[[&str; 3]] = &[
     ["queries_queued", "10m", "queries wait for a free slot on NODE"],
     ["bucket_unavailable", "5m", "INSTANCE cannot use the bucket; samples wait in memory and in the log"],
     ["bucket_degraded", "15m", "the bucket is slow, or fails many requests"],
+    ["bucket_at_risk", "5m", "history can be lost with one node, or to a lifecycle rule"],
     ["bucket_versioned", "1h", "the bucket keeps all deleted files"],
     ["flush_backlog", "15m", "INSTANCE cannot write blocks; the backlog is held in memory and in the log"],
     ["catalog_backlog", "15m", "the tables in the bucket lag behind the cluster"],

@@ -44,7 +44,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
         http: request.http_address,
         version: request.version,
         meta_replica: (request.meta_replica != 0).then_some(ReplicaId(request.meta_replica)),
-        bucket: request.bucket,
+        bucket: meta::bucket_location::as_meant(&meta.views.current(), request.bucket),
     };
     match meta.propose(Command::Join(join)).await {
         Ok(MetaReply::Joined { node, meta_replica }) => {
