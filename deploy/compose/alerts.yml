@@ -193,6 +193,13 @@ groups:
         annotations:
           summary: "the bucket is slow, or fails many requests"
           runbook_url: "{{ $externalURL }}/runbook#metrolithbucketdegraded"
+      - alert: MetrolithBucketAtRisk
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="bucket_at_risk"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "history can be lost with one node, or to a lifecycle rule"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithbucketatrisk"
       - alert: MetrolithBucketVersioned
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="bucket_versioned"}) == 1
         for: 1h

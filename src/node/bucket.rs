@@ -175,6 +175,13 @@ pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool
         ),
         Err(e) => return Err(e).with_context(|| format!("write to bucket {url} (setting bucket)")),
     }
+    // A take-over is a recovery, which must not wait for a change of the bucket's rules.
+    if !cluster_exists
+        && config.take_over_bucket.is_empty()
+        && let Some(rule) = bucket.find_object_expiry().await
+    {
+        bail!("setting bucket: {rule}. Remove it or choose another prefix, and set limits.retention (docs/buckets.md)");
+    }
     let owner = bucket.owner().await.with_context(|| format!("read the owner of bucket {url}"))?;
     match owner.as_deref().filter(|_| !cluster_exists).map(|owner| Marker::parse(owner.trim_start_matches(DEPOSED))) {
         Some(Marker::Backups(_)) => {

@@ -8,7 +8,7 @@ use crate::support::http::Api;
 use crate::support::node::Setup;
 use crate::support::s3::{S3, S3Behaviour};
 use crate::support::writer::{encode, send};
-use crate::support::{now_ms, python};
+use crate::support::{now_ms, python, until};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -100,4 +100,24 @@ async fn the_log_bounds_the_times_of_each_file_that_has_some() {
     let found = python::run(&python, "sql/time_bounds.py", &[table.to_str().unwrap()], &[]);
     assert_eq!([&found["wrong"], &found["opened"]], [&json!([]), &json!(0)]);
     assert!(found["timed"].as_u64() > Some(9), "{found}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rule_that_expires_the_files_stops_a_new_cluster_and_is_reported_by_an_old_one() {
+    let (dir, timeout) = (tempfile::tempdir().unwrap(), std::time::Duration::from_secs(60));
+    let s3 = S3::start(&dir.path().join("s3")).await;
+    let setup = setup(dir.path()).flag("bucket", &format!("s3://{}/prod", s3.bucket));
+    let setup = s3.env().iter().fold(setup, |setup, (name, value)| setup.env(name, value));
+    s3.set_behaviour(S3Behaviour::Expires("prod/"));
+    let mut refused = setup.run();
+    assert!(!refused.wait_for_exit(timeout).await.success());
+    assert!(refused.log().contains("deletes files that are still in use"), "{}", refused.tail());
+
+    s3.set_behaviour(S3Behaviour::Expires("logs/"));
+    setup.start().await.stop().await;
+
+    s3.set_behaviour(S3Behaviour::Expires(""));
+    let node = setup.start().await;
+    let is_reported = async || node.api.get("/api/v1/cluster").await.ok()?.1.contains("bucket_at_risk").then_some(());
+    until("the finding", timeout, is_reported).await;
 }

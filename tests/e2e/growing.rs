@@ -47,7 +47,8 @@ async fn a_cluster_that_grew_from_a_default_node_outlives_its_data_directory() {
     let (ledger, t) = write_history(&n1.api).await;
     // One node learns where the bucket is, and the other is told where it was.
     let second = setup(dir.path(), "n2").flag("join", &first.grpc());
-    let third = setup(dir.path(), "n3").flag("join", &first.grpc()).flag("bucket", &format!("{}/bucket", data.display()));
+    let third =
+        setup(dir.path(), "n3").flag("join", &first.grpc()).flag("bucket", &format!("{}/bucket", data.display()));
     let (n2, n3) = tokio::join!(second.start(), third.start());
     wait_for_three_copies(&n1.api).await;
     n1.stop().await;

@@ -30,6 +30,8 @@ pub(crate) enum S3Behaviour {
     Hangs,
     /// Refuses to read the objects whose keys have this text, as if a lifecycle rule had moved them to Glacier.
     Archives(&'static str),
+    /// Shows a lifecycle rule that expires the objects with this prefix.
+    Expires(&'static str),
 }
 
 /// A running server; it ends with the runtime.
@@ -86,7 +88,12 @@ async fn handle_request(State(shared): State<ServerState>, request: Request) -> 
         S3Behaviour::Archives(text) if request.method() == Method::GET && request.uri().path().contains(text) => {
             return (StatusCode::FORBIDDEN, "<Error><Code>InvalidObjectState</Code></Error>").into_response();
         }
-        S3Behaviour::Healthy | S3Behaviour::Archives(_) => {}
+        S3Behaviour::Expires(prefix) if request.uri().query().is_some_and(|query| query.contains("lifecycle")) => {
+            let rule =
+                format!("<Status>Enabled</Status><Prefix>{prefix}</Prefix><Expiration><Days>9</Days></Expiration>");
+            return format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>").into_response();
+        }
+        S3Behaviour::Healthy | S3Behaviour::Archives(_) | S3Behaviour::Expires(_) => {}
         S3Behaviour::Unavailable => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
         S3Behaviour::Hangs => std::future::pending().await,
     }

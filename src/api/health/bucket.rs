@@ -1,7 +1,7 @@
 //! Probes the bucket. Hours can pass between two flushes, so waiting for one to fail would hide an outage.
 //!
-//! *Invariants:* a probe is one read of the owner marker, and changes nothing. Only a versioned bucket gets further
-//! requests, for its lifecycle rules.
+//! *Invariants:* a probe is one read of the owner marker, and changes nothing. The only other requests
+//! read the bucket's lifecycle rules.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -10,13 +10,15 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::root_cause;
 use crate::ingest::Ingest;
-use crate::problems::kinds::{BUCKET_DEGRADED, BUCKET_UNAVAILABLE, BUCKET_VERSIONED};
+use crate::problems::kinds::{BUCKET_AT_RISK, BUCKET_DEGRADED, BUCKET_UNAVAILABLE, BUCKET_VERSIONED};
 use crate::problems::{Problem, Source};
 use crate::store::generation::Marker;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the lifecycle rules of a versioned bucket are read.
 const LIFECYCLE_INTERVAL: Duration = Duration::from_mins(10);
+/// Stores apply a new rule within a day or two, so it is often found before it deletes anything.
+const EXPIRY_INTERVAL: Duration = Duration::from_hours(1);
 /// A bad probe is soon repeated, so that a single one does not last long enough to become a finding.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Queries give up after this long, too.
@@ -31,6 +33,18 @@ pub async fn watch(ingest: &Ingest) -> Infallible {
         biased;
         never = watch_reads(ingest) => never,
         never = watch_versions(ingest) => never,
+        never = watch_expiry(ingest) => never,
+    }
+}
+
+async fn watch_expiry(ingest: &Ingest) -> Infallible {
+    let bucket = &ingest.flusher.bucket;
+    loop {
+        let rule = bucket.find_object_expiry().await;
+        let interval = if rule.is_some() { LIFECYCLE_INTERVAL } else { EXPIRY_INTERVAL };
+        let found = rule.map(|rule| Problem::new(&BUCKET_AT_RISK, format!("The {rule}.")).after(Duration::ZERO));
+        bucket.problems.replace(Source::BucketExpiry, Vec::from_iter(found));
+        sleep(interval).await;
     }
 }
 

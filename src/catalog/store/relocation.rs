@@ -26,7 +26,8 @@ impl Bucket {
     #[doc(hidden)]
     pub fn follow(&self, url: &str) -> Result<(), Error> {
         let invalid_url = |reason: String| Error::Url { url: url.to_owned(), reason };
-        let (store, dir) = self.mounted.as_ref().zip(directory(url)).ok_or_else(|| invalid_url("no directory".into()))?;
+        let (store, dir) =
+            self.mounted.as_ref().zip(directory(url)).ok_or_else(|| invalid_url("no directory".into()))?;
         store.follow(&dir).map_err(|e| invalid_url(e.to_string()))
     }
 }

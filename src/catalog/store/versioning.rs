@@ -1,4 +1,4 @@
-//! Tells whether the bucket keeps the objects that are deleted or replaced, and whether a rule removes them.
+//! Tells whether the bucket keeps the objects that are deleted or replaced, and what its lifecycle rules remove.
 //!
 //! *Invariants:* a node needs no permission for this. Without one, it sees no rule.
 //!
@@ -17,7 +17,7 @@ use object_store::signer::{SignedUrlOptions, Signer};
 use object_store::{GetOptions, PutResult};
 use serde::Deserialize;
 
-use super::Bucket;
+use super::{Bucket, layout};
 
 const SIGNATURE_VALIDITY: Duration = Duration::from_secs(900);
 
@@ -82,6 +82,17 @@ impl Bucket {
             Err(e) => Err(format!("its lifecycle rules are not understood: {e}")),
         }
     }
+
+    /// Describes a lifecycle rule that deletes files which are in use, if one can be seen.
+    #[metrolith_macros::boxed]
+    #[doc(hidden)]
+    pub async fn find_object_expiry(&self) -> Option<String> {
+        let rules = self.versioning.rules.as_ref()?;
+        let text = rules.read().await;
+        let found = text.and_then(|text| expires_objects(&text, &rules.prefix).map_err(|e| e.to_string()));
+        let id = found.inspect_err(|reason| tracing::debug!(reason, "cannot read the lifecycle rules")).ok()??;
+        Some(format!("lifecycle rule {id:?} of bucket {} deletes files that are still in use", self.url()))
+    }
 }
 
 impl S3Rules {
@@ -109,10 +120,13 @@ struct Lifecycle {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Rule {
+    #[serde(rename = "ID")]
+    id: String,
     status: String,
     /// The older form of the filter.
     prefix: String,
     filter: Filter,
+    expiration: ObjectExpiration,
     noncurrent_version_expiration: Option<Expiration>,
 }
 
@@ -120,10 +134,25 @@ struct Rule {
 #[serde(default, rename_all = "PascalCase")]
 struct Filter {
     prefix: String,
-    and: Option<Present>,
+    and: Option<Conditions>,
     tag: Option<Present>,
     object_size_greater_than: Option<Present>,
     object_size_less_than: Option<Present>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Conditions {
+    prefix: String,
+    tag: Vec<Present>,
+}
+
+/// Without either field, it removes only delete markers.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ObjectExpiration {
+    days: u64,
+    date: Option<Present>,
 }
 
 type Present = serde::de::IgnoredAny;
@@ -138,16 +167,54 @@ struct Expiration {
 fn expires_versions(text: &str, prefix: &str) -> Result<bool, quick_xml::DeError> {
     let applies = |rule: &Rule| {
         let Filter { prefix: wanted, and, tag, object_size_greater_than, object_size_less_than } = &rule.filter;
-        let is_narrowed = and.or(*tag).or(*object_size_greater_than).or(*object_size_less_than).is_some();
+        let is_narrowed = and.is_some() || tag.or(*object_size_greater_than).or(*object_size_less_than).is_some();
         rule.status == "Enabled" && !is_narrowed && prefix.starts_with(wanted) && prefix.starts_with(&rule.prefix)
     };
     let rules = quick_xml::de::from_str::<Lifecycle>(text)?.rules.into_iter().filter(applies);
     Ok(rules.filter_map(|rule| rule.noncurrent_version_expiration).any(|it| it.newer_noncurrent_versions == 0))
 }
 
+/// Returns the id of a rule that expires current files of the tables, or the owner marker. Metrolith tags no object.
+fn expires_objects(text: &str, prefix: &str) -> Result<Option<String>, quick_xml::DeError> {
+    let (tables, owner) = (format!("{prefix}{}/", layout::TABLES), format!("{prefix}{}", layout::OWNER));
+    let applies = |rule: &Rule| {
+        let Filter { prefix: wanted, and, tag, .. } = &rule.filter;
+        let needs_tag = tag.is_some() || and.as_ref().is_some_and(|and| !and.tag.is_empty());
+        let wanted = and.as_ref().map_or(wanted, |and| &and.prefix).max(&rule.prefix);
+        let is_covered = tables.starts_with(wanted) || wanted.starts_with(&tables) || owner.starts_with(wanted);
+        let expires = rule.expiration.days > 0 || rule.expiration.date.is_some();
+        rule.status == "Enabled" && expires && is_covered && !needs_tag
+    };
+    Ok(quick_xml::de::from_str::<Lifecycle>(text)?.rules.into_iter().find(applies).map(|rule| rule.id))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_rule_that_expires_current_files_of_the_cluster_is_a_risk() {
+        let (days, tag) = ("<Days>30</Days>", "<Tag><Key>a</Key><Value>b</Value></Tag>");
+        for (status, filter, expiry, expected) in [
+            ("Enabled", "<Filter/>", days, true),
+            ("Enabled", "<Prefix>pro</Prefix>", "<Date>2030-01-01T00:00:00Z</Date>", true),
+            ("Enabled", "<Filter><Prefix>prod/tables/a/</Prefix></Filter>", days, true),
+            ("Enabled", "<Filter><Prefix>prod/_metrolith/</Prefix></Filter>", days, true),
+            ("Enabled", "<Filter><And><Prefix>prod/</Prefix></And></Filter>", days, true),
+            ("Enabled", "<Filter><And><Prefix>test/</Prefix></And></Filter>", days, false),
+            ("Enabled", &format!("<Filter><And><Prefix>prod/</Prefix>{tag}{tag}</And></Filter>"), days, false),
+            ("Enabled", &format!("<Filter>{tag}</Filter>"), days, false),
+            ("Enabled", "<Prefix>prod/logs/</Prefix>", days, false),
+            ("Enabled", "<Filter><Prefix>production/</Prefix></Filter>", days, false),
+            ("Enabled", "<Filter/>", "<ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker>", false),
+            ("Disabled", "<Filter/>", days, false),
+        ] {
+            let rule =
+                format!("<Rule><ID>x</ID><Status>{status}</Status>{filter}<Expiration>{expiry}</Expiration></Rule>");
+            let text = format!("<LifecycleConfiguration><Rule/>{rule}</LifecycleConfiguration>");
+            assert_eq!(expires_objects(&text, "prod/").unwrap().as_deref(), expected.then_some("x"), "{rule}");
+        }
+    }
 
     #[test]
     fn only_a_rule_for_all_old_versions_of_the_prefix_counts() {

@@ -228,6 +228,7 @@ async fn a_new_cluster_of_three_acknowledges_no_write_with_one_copy() {
     until("the first write", TIMEOUT, || async { (write(nodes.api(0)).await? == 204).then_some(()) }).await;
     nodes.kill(0);
     nodes.lose_disk(0);
-    let found = until("an answer without the first node", TIMEOUT, || async { nodes.api(1).instant("first", t).await.ok() });
+    let found =
+        until("an answer without the first node", TIMEOUT, || async { nodes.api(1).instant("first", t).await.ok() });
     assert_eq!(found.await[0]["value"][1], "1");
 }
