@@ -593,6 +593,7 @@ class Scenario:
             f"{self.bucket}-backup",
             "--to",
             f"{self.bucket}-copy",
+            "--drill",
             "--yes",
         )
         self.count("restore", "--bucket", f"{self.bucket}-copy")

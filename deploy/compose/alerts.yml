@@ -275,6 +275,13 @@ groups:
         annotations:
           summary: "samples or receivers in the archive are not restored"
           runbook_url: "{{ $externalURL }}/runbook#metrolithrestoreincomplete"
+      - alert: MetrolithTenantSilent
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="tenant_silent"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "a restored tenant notifies and sends nothing"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithtenantsilent"
       - alert: MetrolithBackupsStopped
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="backups_stopped"}) == 1
         for: 15m

@@ -9,6 +9,7 @@
 
 mod copy;
 mod location;
+mod purpose;
 pub(super) mod restore;
 mod tenant;
 

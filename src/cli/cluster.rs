@@ -114,8 +114,11 @@ enum Command {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// End a drill: the cluster begins to notify, send and scrape
+    /// End a drill: the cluster, or a restored tenant, begins to notify and send
     Promote {
+        /// Promote this restored tenant instead of the cluster
+        #[arg(long)]
+        tenant: Option<String>,
         /// Promote; without this flag nothing is changed
         #[arg(long)]
         yes: bool,
@@ -199,7 +202,7 @@ impl ClusterClient {
                 print(&format!("the replication becomes {copies}, given enough nodes: set `replication` to match\n"))?;
                 self.report_progress(ChangeGoal::InPlace, wait, "all replicas that the nodes allow are in place").await
             }
-            Command::Promote { yes } => promote::run(self, yes).await,
+            Command::Promote { tenant, yes } => promote::run(self, tenant, yes).await,
             Command::Recover(args) => recover::run(&args).await,
             Command::Flush => {
                 self.change("flush", Vec::new()).await?;

@@ -85,6 +85,11 @@ impl Successor<'_> {
             propose(&meta, Command::Reshard { epoch, shards, spread: None }).await?;
         }
         propose(&meta, Command::CreateAlerting(alone())).await?;
+        // Their rules come with the alerting group, and would notify before the archive is replayed.
+        for tenant in self.former.drill_tenants() {
+            let proposal = meta.propose(meta::drill::tenant_entry(&tenant));
+            proposal.await.with_context(|| format!("record that tenant {tenant} is a drill"))?;
+        }
         Ok((me, views))
     }
 }

@@ -1,5 +1,7 @@
 //! Backups and restores across the clusters that follow each other on a bucket, and on copies of it.
 
+mod purposes;
+
 use std::fs;
 use std::path::Path;
 use std::process::Stdio;
@@ -54,8 +56,12 @@ impl Site {
         Ok(text.split_once("backup of ").unwrap().1[..19].replace(' ', "T"))
     }
 
-    /// Returns the printed id.
+    /// Restores in production's place. Returns the printed id.
     async fn restore(&self, bucket: &str, flags: &str) -> Option<String> {
+        self.restore_with(bucket, &format!("--replace-production {flags}")).await
+    }
+
+    async fn restore_with(&self, bucket: &str, flags: &str) -> Option<String> {
         let text = self.run(&format!("restore --from ./backups --to ./{bucket} --yes {flags}")).await.unwrap();
         Some(text.split_once("--take-over-bucket ")?.1.trim().to_owned())
     }
@@ -94,13 +100,13 @@ async fn a_copy_is_exactly_the_last_restored_backup_and_harms_neither_the_origin
     node.set_rule_group("a", "{name: g, rules: [{alert: Later, expr: absent_metric}]}").await;
     site.back_up(&node, "").await.unwrap();
 
-    let id = site.restore("copy", "--drill").await.unwrap();
+    let id = site.restore_with("copy", "--drill").await.unwrap();
     let mut interrupted = site.command("restore --from ./backups --to ./copy --yes");
     assert!(!interrupted.env("METROLITH_CRASH_AT", "restore-copied").output().await.unwrap().status.success());
     assert!(site.refusal("copy", &id).await.contains("not restored completely"));
-    assert_eq!(site.restore("copy", &format!("--at {first}")).await.unwrap(), id);
+    assert_eq!(site.restore_with("copy", &format!("--at {first}")).await.unwrap(), id);
     assert!(site.refusal("prod", &id).await.contains("the id of a restored copy"));
-    assert_eq!(site.restore("prod", "").await, None);
+    assert_eq!([site.restore("prod", "").await, site.restore_with("prod", "").await], [None, None]);
 
     let drill = site.start("copy", &id).await;
     assert_eq!([drill.count_stored("a").await, drill.count_stored("b").await], [Ok(1), Ok(0)]);

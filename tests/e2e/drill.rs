@@ -1,4 +1,5 @@
-//! A cluster on a marked bucket reaches nobody until it is promoted, and then tells nothing of what came before.
+//! A cluster on a marked bucket, and a tenant that is restored under another name, reach nobody until they are promoted.
+//! They then tell nothing of what came before.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::http::Api;
-use crate::support::writer::{encode, send};
+use crate::support::writer::{encode, send_as};
 use crate::support::{now_ms, until};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -26,6 +27,11 @@ struct Drill {
 
 impl Drill {
     async fn start(nodes: usize) -> Self {
+        Self::start_with(nodes, true).await
+    }
+
+    /// Without the mark it is production, and mirrors the tenant `copy`.
+    async fn start_with(nodes: usize, is_marked: bool) -> Self {
         let (dir, requests) = (tempfile::tempdir().unwrap(), Arc::new(Mutex::new(Vec::new())));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, log) = (listener.local_addr().unwrap().to_string(), Arc::clone(&requests));
@@ -46,16 +52,22 @@ impl Drill {
         let rule = json!({"alert": "Broken", "expr": "broken == 1"});
         let rules = json!({"groups": [{"name": "g", "interval": "1s", "query_offset": "0s", "rules": [rule]}]});
         let (targets, queue) = (json!([{"targets": [address]}]), json!({"batch_send_deadline": "100ms"}));
-        let config = json!({
+        let mut config = json!({
             "rule_files": [save("rules", rules)],
             "alertmanager": {"config_file": save("routing", routing)},
             "alerting": {"alertmanagers": [{"static_configs": targets}]},
             "scrape_configs": [{"job_name": "j", "scrape_interval": "1s", "static_configs": targets}],
             "remote_write": [{"url": format!("http://{address}/mirror"), "mirror": true, "queue_config": queue}],
         });
+        if is_marked {
+            std::fs::create_dir_all(dir.path().join("bucket/_metrolith")).unwrap();
+            std::fs::write(dir.path().join("bucket/_metrolith/drill"), "").unwrap();
+        } else {
+            config["remote_write"][0]["tenant"] = "copy".into();
+            config["limits"] = json!({"alertmanager_allowed_networks": ["127.0.0.1/32"]});
+            config["archive"] = json!({"key_file": save("key", "k".repeat(32).into())});
+        }
         let config = save("config", config);
-        std::fs::create_dir_all(dir.path().join("bucket/_metrolith")).unwrap();
-        std::fs::write(dir.path().join("bucket/_metrolith/drill"), "").unwrap();
         let cluster = Cluster::start(dir.path(), nodes, &[("config", config.as_str()), ("shards", "1")]).await;
         Self { cluster, requests, dir }
     }
@@ -65,14 +77,22 @@ impl Drill {
     }
 
     async fn write(&self, metric: &str, id: &str, value: f64) {
+        self.write_as("anonymous", metric, id, value).await;
+    }
+
+    async fn write_as(&self, tenant: &str, metric: &str, id: &str, value: f64) {
         let body = encode(&[(vec![("__name__", metric.into()), ("id", id.into())], vec![(now_ms(), value)])]);
-        let is_stored = || async { (send(&self.api(), body.clone()).await.ok()?.0 == 204).then_some(()) };
+        let is_stored = || async { (send_as(&self.api(), tenant, body.clone()).await.ok()?.0 == 204).then_some(()) };
         until("a write", TIMEOUT, is_stored).await;
     }
 
     async fn shows(&self, path: &str, is_right: impl Fn(&str) -> bool) {
+        self.shows_to("anonymous", path, is_right).await;
+    }
+
+    async fn shows_to(&self, tenant: &str, path: &str, is_right: impl Fn(&str) -> bool) {
         until(path, TIMEOUT, || async {
-            self.api().get(path).await.ok().filter(|(s, text)| *s == 200 && is_right(text))
+            self.api().as_tenant(tenant).get(path).await.ok().filter(|(s, text)| *s == 200 && is_right(text))
         })
         .await;
     }
@@ -86,8 +106,18 @@ impl Drill {
     }
 
     async fn run(&self, args: &[&str]) -> String {
+        self.command(&format!("cluster {}", args.join(" "))).await
+    }
+
+    async fn command(&self, line: &str) -> String {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_metrolith"));
-        let output = command.arg("cluster").args(args).env("METROLITH_URL", self.api().url).output().await.unwrap();
+        let output = command
+            .args(line.split(' '))
+            .current_dir(&self.dir)
+            .env("METROLITH_URL", self.api().url)
+            .output()
+            .await
+            .unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
@@ -136,6 +166,55 @@ async fn a_drill_is_silent_until_it_is_promoted() {
     let drill = Drill::start(1).await;
     drill.rehearse().await;
     drill.promote().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_under_another_name_is_silent_until_it_is_promoted() {
+    const WITHHELD: &str = "not sent: this tenant is a drill";
+    let site = Drill::start_with(1, false).await;
+    let (original, copy) = (site.api().as_tenant("team"), site.api().as_tenant("copy"));
+    let rule = json!({"alert": "Broken", "expr": "broken == 1"});
+    let rules = json!({"name": "g", "interval": "1s", "query_offset": "0s", "rules": [rule]}).to_string();
+    assert_eq!(original.post("/prometheus/config/v1/rules/team", &[], rules.into()).await.unwrap().0, 202);
+    let routing = json!({"alertmanager_config": std::fs::read_to_string(site.dir.path().join("routing")).unwrap()});
+    assert_eq!(original.post("/mimir/api/v1/alerts", &[], routing.to_string().into()).await.unwrap().0, 201);
+    site.write_as("team", "sample", "saved", 1.0).await;
+    site.command("backup --to ./backup").await;
+    let restored = site.command("restore --from ./backup --tenant team --as copy --yes").await;
+    assert!(restored.contains("`metrolith cluster promote --tenant copy`"), "{restored}");
+
+    for (metric, id) in [("broken", "lasting"), ("broken", "brief"), ("sample", "of-the-drill")] {
+        site.write_as("copy", metric, id, 1.0).await;
+    }
+    let alerts = "/alertmanager/api/v2/alerts";
+    site.shows_to("copy", alerts, |text| text.contains("brief") && text.contains("lasting")).await;
+    for path in ["/api/v1/alertmanager/routes", "/api/v1/alerting/alerts"] {
+        site.shows_to("copy", path, |text| text.contains(WITHHELD)).await;
+    }
+    site.write_as("copy", "broken", "brief", 0.0).await;
+    site.shows_to("copy", alerts, |text| !text.contains("brief")).await;
+    let test = json!({"receiver": "pager"}).to_string().into_bytes();
+    let reply = copy.post("/alertmanager/api/v2/receivers/test", &[("Content-Type", "application/json")], test).await;
+    assert!(reply.as_ref().unwrap().1.contains(WITHHELD), "{reply:?}");
+    site.shows("/api/v1/cluster", |text| text.contains("tenant_silent")).await;
+    assert!(site.run(&["promote", "--yes"]).await.contains("--tenant copy"));
+    assert!(site.run(&["promote", "--tenant", "copy"]).await.contains("unless muted: 1\n"));
+    site.write_as("team", "broken", "original", 1.0).await;
+    for path in ["/pager", "/api/v2"] {
+        site.sends(path, "original").await;
+        assert!(!site.has_sent(path, "lasting"), "{path}");
+    }
+    assert!(!site.has_sent("/mirror", ""));
+
+    assert!(site.run(&["promote", "--tenant", "copy", "--yes"]).await.ends_with("promoted\n"));
+    site.write_as("copy", "sample", "for-real", 1.0).await;
+    for (path, text) in [("/pager", "lasting"), ("/api/v2", "lasting"), ("/mirror", "for-real")] {
+        site.sends(path, text).await;
+    }
+    for (path, text) in [("/pager", "brief"), ("/api/v2", "brief"), ("/mirror", "of-the-drill")] {
+        assert!(!site.has_sent(path, text), "{path} got {text}");
+    }
+    site.shows("/api/v1/cluster", |text| !text.contains("tenant_silent")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

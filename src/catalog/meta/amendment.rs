@@ -4,7 +4,8 @@
 //! kinds    25 set replication, 26 follow a table, 27 set the end of a drill, 28 forget a table,
 //!          29 init with all tenants at home (level 14), 30 reshard with widths (level 14),
 //!          31 set the restrictions of the web configuration (level 15),
-//!          32 set the founders (level 15)
+//!          32 set the founders (level 15),
+//!          33 set the end of a tenant's drill (level 15)
 //! ```
 
 use std::collections::BTreeMap;
@@ -32,6 +33,7 @@ pub enum Amendment {
     },
     /// Only in a cluster that began as a drill, and so at level 13 or later.
     SetDrillEnd(i64),
+    SetTenantDrillEnd(TenantId, i64),
     /// On a read-only node, drops a table that the restored bucket lacks.
     ForgetTable(TenantId),
     /// Like [`Command::Init`], but no tenant is spread.
@@ -63,6 +65,9 @@ impl Amendment {
         match self {
             Self::SetDrillEnd(end_ms) => w.number(VERSION).number(27).signed(*end_ms),
             Self::SetFounders(nodes) => w.number(VERSION).number(32).number(u64::from(*nodes)),
+            Self::SetTenantDrillEnd(tenant, end_ms) => {
+                w.number(VERSION).number(33).text(tenant.as_str()).signed(*end_ms)
+            }
             Self::ForgetTable(tenant) => w.number(VERSION).number(28).text(tenant.as_str()),
             Self::SetRestrictions(encoded) => w.number(VERSION).number(31).bytes(encoded),
             Self::SetReplication(copies) => w.number(VERSION).number(25).number(u64::from(*copies)),
@@ -94,6 +99,7 @@ impl Amendment {
             }
             31 => Self::SetRestrictions(r.bytes()?),
             32 => Self::SetFounders(r.number32()?),
+            33 => Self::SetTenantDrillEnd(r.tenant()?, r.signed()?),
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end().map(|()| amendment)
@@ -108,6 +114,7 @@ impl Amendment {
             Self::SetRestrictions(encoded) => state.restrictions = encoded,
             Self::SetDrillEnd(end_ms) => state.set_drill_end(end_ms),
             Self::SetFounders(nodes) => state.set_founders(nodes),
+            Self::SetTenantDrillEnd(tenant, end_ms) => state.set_tenant_drill_end(&tenant, end_ms),
             Self::ForgetTable(tenant) => drop(state.tables.remove(&tenant)),
             Self::SetReplication(copies) => state.replication = copies.max(1),
             Self::FollowTable { tenant, id, version } => {

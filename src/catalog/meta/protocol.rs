@@ -205,6 +205,10 @@ pub const MOVED_SERIES: u32 = 14;
 #[doc(hidden)]
 pub const RESTRICTIONS: u32 = 15;
 
+/// A single tenant may be a drill.
+#[doc(hidden)]
+pub const TENANT_DRILLS: u32 = 15;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

@@ -16,7 +16,8 @@ impl Bucket {
         self.exists(&layout::DRILL.into()).await
     }
 
-    pub(crate) async fn unmark_drill(&self) -> Result<(), Error> {
+    #[doc(hidden)]
+    pub async fn unmark_drill(&self) -> Result<(), Error> {
         self.delete(&layout::DRILL.into()).await
     }
 }

@@ -5,14 +5,16 @@
 //! - In a bucket that a cluster owns, only missing and damaged files are replaced, and the owner stays.
 //! - Any other bucket becomes a copy of exactly this backup (`store::generation`). No cluster starts on half a copy.
 //!
-//! *Not here:* copying a table (`copy`), restoring a tenant (`tenant`).
+//! *Not here:* copying a table (`copy`), restoring a tenant (`tenant`), whether a copy pages (`purpose`).
 
 use anyhow::{Context, bail, ensure};
 use tokio::runtime::Runtime;
 
 use super::copy::{Copier, Origin, unless_damaged};
 use super::location::{Backup, Manifest, backups, files_of, key_of};
+use super::purpose::{Purpose, bucket_needs_purpose};
 use super::{has_tables, replace_marker, runtime};
+use crate::cli::ownership::{directory_of, write_to_bucket};
 use crate::cli::server::ServerArgs;
 use crate::cli::table::print;
 use crate::cli::{columns::printable, units};
@@ -32,7 +34,9 @@ use crate::store::layout::{self, TableDir};
 
 const EXAMPLES: &str = "\
 Examples:
-  # everything, into an empty bucket or the cluster's own
+  # everything, after the loss of production's bucket
+  metrolith restore --from s3://backups/metrolith --to s3://metrics/prod --replace-production --yes
+  # the files that a cluster's own bucket lacks
   metrolith restore --from s3://backups/metrolith --to s3://metrics/prod --yes
   # a copy on which a cluster notifies, sends and scrapes nothing
   metrolith restore --from s3://backups/metrolith --to s3://metrics/drill --drill --yes
@@ -50,9 +54,8 @@ pub(in crate::cli) struct Args {
     /// Restore everything into this bucket; for one tenant, use --tenant instead
     #[arg(long, value_name = "URL", required_unless_present = "tenant", conflicts_with = "tenant")]
     to: Option<String>,
-    /// Mark the copy, so that a cluster on it is silent until `metrolith cluster promote`
-    #[arg(long, conflicts_with = "tenant")]
-    drill: bool,
+    #[command(flatten)]
+    purpose: Purpose,
     #[command(flatten)]
     server: ServerArgs,
     #[command(flatten)]
@@ -67,7 +70,12 @@ pub(in crate::cli) struct Args {
 
 pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
     if let Some(to) = &args.to {
-        crate::cli::ownership::write_to_bucket(to)?;
+        let url = bucket_url(to).context("--to")?;
+        // Opening a missing directory would create it.
+        if !args.purpose.is_given() && directory_of(&url).is_some_and(|dir| !dir.exists()) {
+            return Err(bucket_needs_purpose(&url));
+        }
+        write_to_bucket(to)?;
     }
     let runtime = runtime()?;
     let backup = runtime.wait_for(open(args)).context("--from")?;
@@ -76,7 +84,7 @@ pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
             let target = Bucket::open_for_command(&super::target_url(to)?).context("--to")?;
             Restore { runtime: &runtime, backup: &backup, target: &target, args }.run()?;
         }
-        None => super::tenant::restore(&runtime, backup, &args.server, &args.tenant_options, args.yes)?,
+        None => super::tenant::restore(&runtime, backup, &args.server, (&args.tenant_options, args.purpose), args.yes)?,
     }
     if args.yes { Ok(()) } else { print("nothing was changed: restore with --yes\n") }
 }
@@ -148,10 +156,19 @@ impl Restore<'_> {
             }
             // The owner's id is not printed, because it would take over this bucket.
             Some(owner) => {
-                ensure!(!args.drill, "--drill: {url} belongs to a cluster: choose an empty location");
+                ensure!(!args.purpose.drill, "--drill: {url} belongs to a cluster: choose an empty location");
+                if args.purpose.replace_production && runtime.wait_for(target.is_drill())? {
+                    eprintln!(
+                        "warning: the cluster on {url} is a drill, and stays one until `metrolith cluster promote`"
+                    );
+                }
                 return if owner == Marker::Cluster(cluster) { self.refill() } else { self.mend() };
             }
         };
+        // A drill stays a drill. A copy without the mark may be from a release that did not ask.
+        if !args.purpose.is_given() && (owner.is_none() || !runtime.wait_for(target.is_drill())?) {
+            return Err(bucket_needs_purpose(url));
+        }
         let (tables, tenants) = (backup.manifest.tables.len(), backup.settings.tenants.len());
         let replaced = if owner.is_some() { ", in place of what was restored to it before" } else { "" };
         print(&format!("{url} gets {tables} tables and the settings of {tenants} tenants{replaced}\n"))?;
@@ -174,8 +191,10 @@ impl Restore<'_> {
             runtime.wait_for(target.put_json(layout::GENERATION, &generation))?;
         }
         runtime.wait_for(replace_marker(target, marker, &restoring))?;
-        if args.drill {
+        if args.purpose.drill {
             runtime.wait_for(during.mark_as_drill())?;
+        } else if args.purpose.replace_production {
+            runtime.wait_for(during.unmark_drill())?;
         }
         for (dir, version) in backup.manifest.tables()? {
             // It may be another generation's entry with that number.
@@ -197,10 +216,14 @@ impl Restore<'_> {
         let advice = match is_drill {
             true => "this is a drill: a cluster on it is silent until `metrolith cluster promote`\nstart new nodes",
             false => {
-                "if the nodes of this bucket still have their disks, run `metrolith table accept-loss`\n\
+                "this replaces production: a cluster on it notifies, sends and scrapes at once\n\
+                 if the nodes of this bucket still have their disks, run `metrolith table accept-loss`\n\
                  otherwise start them"
             }
         };
+        for (tenant, _) in backup.settings.tenants.iter().filter(|(_, settings)| settings.drill) {
+            print(&super::tenant::silence_of(&printable(tenant)))?;
+        }
         print(&format!("restored {}\n{advice} with --bucket {url} --take-over-bucket {id}\n", copier.summary()))?;
         copier.check_complete()
     }

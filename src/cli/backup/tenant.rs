@@ -1,9 +1,10 @@
 //! `metrolith restore --tenant`: gives a tenant of a running cluster what it lacks of a backup.
 //!
 //! *Invariants:* the plan is printed before anything changes, also with `--yes`. Samples come back before rules do,
-//! which could otherwise page for their absence.
+//! which could otherwise page for their absence. A copy is a drill before it gets either.
 //!
-//! *Not here:* uploading the blocks (`cli::import::backup`), finding what is missing (`recovery::refill`).
+//! *Not here:* uploading the blocks (`cli::import::backup`), finding what is missing (`recovery::refill`), whether
+//! a copy pages (`purpose`).
 
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use reqwest::{Method, StatusCode};
 use tokio::runtime::Runtime;
 
 use super::location::Backup;
+use super::purpose::{Purpose, TenantCopy};
 use crate::cli::columns::printable;
 use crate::cli::import::backup::TableImport;
 use crate::cli::import::data_dir::restore_settings_at;
@@ -22,6 +24,7 @@ use crate::cli::table::print;
 use crate::cli::units;
 use crate::env::work::WaitFor;
 use crate::model::TenantId;
+use crate::recovery::drills::RestoreTarget;
 use crate::recovery::messages::{Settings, TenantSettings};
 use crate::recovery::refill::{OfferedBlock, RefillPlan};
 use crate::recovery::undo::Effect;
@@ -29,7 +32,7 @@ use crate::store::catalog::{Block, TableSnapshot};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Options {
-    /// Restore the tenant under this name
+    /// Restore the tenant under this name, as a drill that is silent until `metrolith cluster promote --tenant`
     #[arg(long = "as", value_name = "TENANT", requires = "tenant", conflicts_with = "to")]
     new_name: Option<String>,
     /// Leave out the tenant's rule groups, Alertmanager configuration, silences, limits and Pushgateway groups
@@ -41,7 +44,7 @@ pub(super) fn restore(
     runtime: &Runtime,
     mut backup: Backup,
     server: &ServerArgs,
-    options: &Options,
+    (options, purpose): (&Options, Purpose),
     applies: bool,
 ) -> anyhow::Result<()> {
     let name = server.tenant.as_deref().unwrap_or_default();
@@ -59,19 +62,73 @@ pub(super) fn restore(
     let blocks = table.as_ref().map(TableSnapshot::blocks).unwrap_or_default();
     let plan = ask_for_plan(client, tenant, blocks)?;
     let (compares, plan) = (plan.is_some(), plan.unwrap_or_default());
-    if compares {
+    let lacks_settings = if compares {
         print_plan(tenant, blocks, &plan)?;
-        print_settings(client, tenant, &backup.settings, options)?;
+        print_settings(client, tenant, &backup.settings, options)?
     } else {
         ensure!(tenant.as_str() == name, "--as needs a node of this release at --url");
         let effect = "it adds whole blocks, which count towards retention_size, and lists no settings";
         eprintln!("warning: the node is of an earlier release: {effect}");
+        true
+    };
+    let target = plan.target.clone().unwrap_or_else(|| RestoreTarget {
+        cluster: backup.manifest.cluster.clone(),
+        obstacle: Some("the node at --url is of an earlier release".to_owned()),
+        ..RestoreTarget::default()
+    });
+    let saved = backup.settings.tenants.entry(name.to_owned()).or_default();
+    // The name in the backup may have been promoted since.
+    let was_drill = std::mem::take(&mut saved.drill);
+    if options.without_settings {
+        *saved = TenantSettings { metadata: std::mem::take(&mut saved.metadata), ..TenantSettings::default() };
+    }
+    let has_alerting = !saved.rule_groups.is_empty() || saved.receivers.is_some() || !saved.silences.is_empty();
+    let has_same_table = table.as_ref().is_some_and(|table| target.table_id.as_deref() == Some(table.table_id()));
+    let copy = TenantCopy {
+        is_renamed: tenant.as_str() != name,
+        was_drill,
+        is_elsewhere: target.cluster != backup.manifest.cluster && !has_same_table,
+        gets_alerting: lacks_settings && has_alerting,
+    };
+    let is_silent = purpose.silences(tenant.as_str(), copy, &target)?;
+    if is_silent {
+        print(&silence_of(tenant.as_str()))?;
     }
     if !applies {
         return Ok(());
     }
+    if is_silent {
+        silence(client, tenant)?;
+    }
+    let import = TableImport { runtime, client, bucket: &backup.bucket, tenant, compares };
+    apply(&import, table.as_ref(), &plan, &backup.settings)
+}
+
+pub(super) fn silence_of(tenant: &str) -> String {
+    format!("DRILL: tenant {tenant} notifies and sends nothing until `metrolith cluster promote --tenant {tenant}`\n")
+}
+
+fn silence(client: &RetryingClient<'_>, tenant: &TenantId) -> anyhow::Result<()> {
+    let drill = TenantSettings { drill: true, ..TenantSettings::default() };
+    let settings = Settings { tenants: [(tenant.to_string(), drill)].into() };
+    restore_settings_at(client, &format!("admin/archive/settings/{tenant}"), &settings)?;
+    let target = ask_for_plan(client, tenant, &[])?.and_then(|plan| plan.target);
+    ensure!(
+        target.is_some_and(|target| target.is_drill),
+        "tenant {tenant} has come into use meanwhile, so nothing was restored: choose another name"
+    );
+    Ok(())
+}
+
+fn apply(
+    import: &TableImport<'_>,
+    table: Option<&TableSnapshot>,
+    plan: &RefillPlan,
+    settings: &Settings,
+) -> anyhow::Result<()> {
+    let &TableImport { client, tenant, compares, .. } = import;
     let mut losses = Vec::new();
-    if let Some(table) = &table {
+    if let Some(table) = table {
         if plan.has_blocks {
             let lost: Effect = client.data(Method::POST, &format!("admin/tables/{tenant}/accept_loss?yes=false"))?;
             ensure!(
@@ -79,14 +136,10 @@ pub(super) fn restore(
                 "the tenant's table lacks files: run `metrolith table accept-loss`, then this again"
             );
         }
-        let import = TableImport { runtime, client, bucket: &backup.bucket, tenant, compares };
         losses = import.run(table, &plan.present)?;
     }
-    for settings in backup.settings.tenants.values_mut().filter(|_| options.without_settings) {
-        *settings = TenantSettings { metadata: std::mem::take(&mut settings.metadata), ..TenantSettings::default() };
-    }
     let path = if compares { format!("admin/archive/settings/{tenant}") } else { "admin/archive/settings".to_owned() };
-    losses.extend(restore_settings_at(client, &path, &backup.settings)?);
+    losses.extend(restore_settings_at(client, &path, settings)?);
     if plan.has_deletes {
         print("the samples are restored as far as the backup has them; rewriting the blocks of pending deletes\n")?;
         client.send(Method::POST, "admin/tsdb/clean_tombstones", Bytes::new())?;
@@ -130,22 +183,20 @@ fn print_plan(tenant: &TenantId, blocks: &[Arc<Block>], plan: &RefillPlan) -> an
     plan.warning.iter().try_for_each(|warning| print(&format!("{}\n", printable(warning))))
 }
 
+/// Returns whether the tenant lacks any.
 fn print_settings(
     client: &RetryingClient<'_>,
     tenant: &TenantId,
     settings: &Settings,
     options: &Options,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<bool> {
     let path = format!("admin/archive/settings/{tenant}/missing");
     let missing: Vec<String> = client.data_for(Method::POST, &path, settings.encode_to_vec().into())?;
     print(match (missing.is_empty(), options.without_settings) {
         (true, _) => "it lacks none of the backup's settings\n",
         (false, true) => "these settings are left out:\n",
-        (false, false) if options.new_name.is_some() => {
-            "these settings take effect, unless you add --without-settings. Rules on the copy's old samples can page \
-             the real receivers, and resolve the original's incidents:\n"
-        }
         (false, false) => "these settings take effect, unless you add --without-settings:\n",
     })?;
-    missing.iter().try_for_each(|setting| print(&format!("  {}\n", printable(setting))))
+    missing.iter().try_for_each(|setting| print(&format!("  {}\n", printable(setting))))?;
+    Ok(!missing.is_empty())
 }

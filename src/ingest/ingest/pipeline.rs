@@ -169,7 +169,7 @@ impl Ingest {
         // A drill queues nothing, or its results would be sent after a promotion.
         let may_send = || {
             let state = self.distributor.context.views.current();
-            state.protocol_level() >= protocol::OUTBOX && !state.is_drill()
+            state.protocol_level() >= protocol::OUTBOX && state.withheld(tenant).is_none()
         };
         match self.config.sent_of(tenant).filter(|_| may_send()) {
             Some(_) if matches!(origin, Origin::Scrape | Origin::TargetState | Origin::Rule) => RowKind::OwnSamples,

@@ -4,7 +4,7 @@
 //!
 //! *Invariants:* a round takes one listing and one write for each group that has changed, however many tenants and
 //! series it has. Settings never wait for samples. Only the nodes' own metrics wait for more than one round.
-//! A versioned bucket is listed only after a change of the leader or a failure (`inventory`).
+//! A versioned bucket is listed only after a change of the leader, a failure or the loss of an object (`inventory`).
 //!
 //! *Not here:* a shard's log (`mirror`).
 
@@ -131,7 +131,8 @@ impl Recovery {
         let mut stored = BTreeMap::new();
         for shard in Vec::from_iter(archived.groups.keys().filter_map(|id| self.ingest.flusher.shards.get(*id))) {
             if shard.group.is_leader() {
-                stored.insert(shard.group.id(), self.source.objects_of_leader(&shard.group).await?);
+                let objects = self.source.objects_of_leader(&shard.group, self.ingest.config.archive.interval).await?;
+                stored.insert(shard.group.id(), objects);
             }
         }
         Ok(stored)
@@ -153,8 +154,11 @@ impl Recovery {
 
     async fn archive_shard(&self, shard: &Shard) -> Result<(), Error> {
         let (group, source, config) = (&shard.group, &self.source, &self.ingest.config);
-        let (log, mut others): (Vec<_>, Vec<_>) =
-            source.objects_of_leader(group).await?.into_iter().partition(|object| object.last().is_some());
+        let (log, mut others): (Vec<_>, Vec<_>) = source
+            .objects_of_leader(group, config.archive.interval)
+            .await?
+            .into_iter()
+            .partition(|object| object.last().is_some());
         let data_dir = std::path::absolute(&config.data_dir).ok();
         let shares_disk = source.bucket.directory().zip(data_dir).is_some_and(|(bucket, dir)| bucket.starts_with(dir));
         match config.archive.samples && !shares_disk {

@@ -2,13 +2,16 @@
 //! listing steps over a delete marker for each object that the shard has ever removed.
 //!
 //! *Invariants:* a group is known only after two listings in one term, because a former leader may still have been
-//! writing during the first. It is not known after a change whose outcome is unsure.
+//! writing during the first. It is not known after a change whose outcome is unsure. Something else may
+//! remove an object, so the inventory tells which ones have not been seen for a while.
 //!
 //! *Not here:* the requests (`objects`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::objects::Object;
 use crate::model::cold::CollectTree;
@@ -20,7 +23,8 @@ pub(super) struct Inventory(Mutex<BTreeMap<GroupId, Known>>);
 struct Known {
     term: u64,
     is_confirmed: bool,
-    objects: BTreeSet<Object>,
+    /// With the time at which each was last seen in the bucket.
+    objects: BTreeMap<Object, Instant>,
     /// The changes that have begun since the listing, and have not succeeded.
     open_changes: usize,
 }
@@ -29,10 +33,8 @@ impl Inventory {
     pub(super) fn record_listing(&self, group: GroupId, term: u64, objects: &[Object]) {
         let mut all = self.0.lock();
         let is_confirmed = all.get(&group).is_some_and(|known| known.term == term && known.open_changes == 0);
-        all.insert(
-            group,
-            Known { term, is_confirmed, objects: objects.iter().copied().collect_tree(), open_changes: 0 },
-        );
+        let objects = objects.iter().map(|object| (*object, Instant::now())).collect_tree();
+        all.insert(group, Known { term, is_confirmed, objects, open_changes: 0 });
     }
 
     /// The sorted objects of a group, if they are known in `term`.
@@ -40,7 +42,20 @@ impl Inventory {
         let all = self.0.lock();
         let known =
             all.get(&group).filter(|known| known.term == term && known.is_confirmed && known.open_changes == 0)?;
-        Some(known.objects.iter().copied().collect())
+        Some(known.objects.keys().copied().collect())
+    }
+
+    /// The objects of a group that have not been seen for `age`.
+    pub(super) fn unseen(&self, group: GroupId, age: Duration) -> Vec<Object> {
+        let all = self.0.lock();
+        let objects = all.get(&group).into_iter().flat_map(|known| &known.objects);
+        objects.filter(|(_, seen_at)| seen_at.elapsed() >= age).map(|(object, _)| *object).collect()
+    }
+
+    pub(super) fn record_sighting(&self, group: GroupId, object: Object) {
+        if let Some(seen_at) = self.0.lock().get_mut(&group).and_then(|known| known.objects.get_mut(&object)) {
+            *seen_at = Instant::now();
+        }
     }
 
     /// Runs a request that adds `added` and removes `removed`. It can be dropped at any point.
@@ -55,8 +70,8 @@ impl Inventory {
         request.await?;
         self.0.lock().entry(group).and_modify(|known| {
             known.open_changes = known.open_changes.saturating_sub(1);
-            known.objects.retain(|object| !removed.contains(object));
-            known.objects.extend(added);
+            known.objects.retain(|object, _| !removed.contains(object));
+            known.objects.extend(added.map(|object| (object, Instant::now())));
         });
         Ok(())
     }

@@ -20,6 +20,7 @@
 pub mod arbitrary;
 mod archiver;
 pub mod backups;
+pub mod drills;
 mod import;
 mod inventory;
 pub mod key;

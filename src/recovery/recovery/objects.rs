@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use prost::Message;
 
@@ -28,7 +29,10 @@ use crate::store::generation::Divergence;
 pub const ARCHIVE: &str = "_metrolith/archive";
 /// The uncompressed size at which snapshots and entries are split.
 pub const OBJECT_BYTES: usize = 64 << 20;
-const DELETES_IN_FLIGHT: usize = 16;
+const REQUESTS_IN_FLIGHT: usize = 16;
+/// In a versioned bucket, each object is looked for once in so many rounds. For a usual chain, those requests cost about
+/// as much as a listing in every round.
+const ROUNDS_UNSEEN: u32 = 5;
 /// Begins the name of a source that `metrolith import` has uploaded.
 const UPLOADED: &str = "import.";
 
@@ -201,24 +205,37 @@ impl Source {
         Ok(self.list_under(self.group_dir(group)).await?.groups.remove(&group).unwrap_or_default())
     }
 
-    /// Like [`Self::objects`], for the group's leader. A versioned bucket is listed only if the inventory may be wrong.
-    pub(super) async fn objects_of_leader(&self, group: &Group) -> Result<Vec<Object>, Error> {
-        let (id, term) = (group.id(), group.term_at(group.applied_index()));
-        let Some(term) = term.filter(|_| self.bucket.is_versioned()) else { return self.objects(id).await };
-        if let Some(known) = self.inventory.objects(id, term)
-            && self.has_ends(id, &known).await?
-        {
-            return Ok(known);
+    /// Like [`Self::objects`], for the group's leader, which asks every `interval`. A versioned bucket is listed only
+    /// if the inventory may be wrong.
+    pub(super) async fn objects_of_leader(&self, group: &Group, interval: Duration) -> Result<Vec<Object>, Error> {
+        match group.term_at(group.applied_index()).filter(|_| self.bucket.is_versioned()) {
+            Some(term) => self.known_objects(group.id(), term, interval * ROUNDS_UNSEEN).await,
+            None => self.objects(group.id()).await,
         }
-        self.objects(id).await.inspect(|objects| self.inventory.record_listing(id, term, objects))
     }
 
-    /// An expiry takes the first object of a chain, and an older copy of the bucket lacks the last.
-    async fn has_ends(&self, group: GroupId, objects: &[Object]) -> Result<bool, Error> {
-        for object in objects.first().into_iter().chain(chain(objects).last()) {
-            if !self.bucket.exists(&self.key(group, *object)).await.map_err(to_error)? {
-                return Ok(false);
+    async fn known_objects(&self, group: GroupId, term: u64, max_unseen: Duration) -> Result<Vec<Object>, Error> {
+        if let Some(known) = self.inventory.objects(group, term) {
+            let mut doubtful = self.inventory.unseen(group, max_unseen);
+            // The likely losses: an expiry takes the first object, and an older copy of the bucket lacks the last.
+            doubtful.extend(known.first().into_iter().chain(chain(&known).last()));
+            doubtful.cold_sort();
+            doubtful.dedup();
+            if self.has_all(group, doubtful).await? {
+                return Ok(known);
             }
+        }
+        self.objects(group).await.inspect(|objects| self.inventory.record_listing(group, term, objects))
+    }
+
+    async fn has_all(&self, group: GroupId, objects: Vec<Object>) -> Result<bool, Error> {
+        let look = |object| async move {
+            self.bucket.exists(&self.key(group, object)).await.map(|exists| exists.then_some(object))
+        };
+        let mut sightings = stream::iter(objects).map(look).buffer_unordered(REQUESTS_IN_FLIGHT).boxed();
+        while let Some(sighting) = sightings.try_next().await.map_err(to_error)? {
+            let Some(object) = sighting else { return Ok(false) };
+            self.inventory.record_sighting(group, object);
         }
         Ok(true)
     }
@@ -270,7 +287,7 @@ impl Source {
     pub(crate) async fn remove(&self, group: GroupId, objects: &[Object]) -> Result<(), Error> {
         let keys: Vec<_> = objects.iter().map(|object| Ok(self.key(group, *object))).collect();
         let delete = |key: Path| async move { self.bucket.delete(&key).await.map_err(to_error) };
-        let deletes = stream::iter(keys).try_for_each_concurrent(DELETES_IN_FLIGHT, delete);
+        let deletes = stream::iter(keys).try_for_each_concurrent(REQUESTS_IN_FLIGHT, delete);
         self.inventory.track(group, None, objects, deletes).await
     }
 
@@ -303,6 +320,26 @@ mod tests {
         assert_eq!(chain_of("1-4-0.log 7.metadata"), "");
         let whole = "5-1-a-0-2.snapshot 5-1-a-1-2.snapshot 4-9-0.log";
         assert_eq!(chain_of(&format!("{whole} 0-3-0.log 8-1-b-0-2.snapshot 8-1-c-1-2.snapshot")), whole);
+    }
+
+    #[tokio::test]
+    async fn the_inventory_notices_the_loss_of_any_object_and_spares_the_listing_otherwise() {
+        let names = ["0-1-0.log", "2-3-0.log", "4-5-0.log", "7.metadata"];
+        let (group, all) = (GroupId(7), names.map(|name| Object::parse(name).unwrap()));
+        for (lost, is_an_end) in all.into_iter().zip([true, false, true, false]) {
+            let source = Source::new(&Bucket::open("memory://").unwrap(), "c");
+            let known = async |max_unseen| source.known_objects(group, 1, max_unseen).await.unwrap();
+            for object in all {
+                source.put(group, object, Bytes::new()).await.unwrap();
+                known(Duration::MAX).await;
+            }
+            // Only a listing would show it.
+            source.bucket.put(&source.key(group, Object::Versions), Bytes::new()).await.unwrap();
+            assert_eq!(known(Duration::ZERO).await, all);
+            source.bucket.delete(&source.key(group, lost)).await.unwrap();
+            assert_eq!(known(Duration::MAX).await.contains(&lost), !is_an_end, "{lost}");
+            assert!(!known(Duration::ZERO).await.contains(&lost), "{lost}");
+        }
     }
 
     #[test]

@@ -16,6 +16,7 @@ use futures::FutureExt;
 use serde::{Deserialize, Serialize};
 
 use super::Recovery;
+use super::drills::RestoreTarget;
 use super::runs::Run;
 use super::undo::Effect;
 use crate::compact::CompactError;
@@ -79,16 +80,24 @@ pub struct RefillPlan {
     pub has_blocks: bool,
     pub has_deletes: bool,
     pub warning: Option<String>,
+    /// `None` from a node of an earlier release.
+    pub target: Option<RestoreTarget>,
 }
 
 impl Recovery {
-    pub async fn plan_refill(&self, tenant: &TenantId, offered: &[OfferedBlock]) -> Result<RefillPlan, Error> {
+    pub async fn plan_refill(
+        &self,
+        tenant: &TenantId,
+        offered: &[OfferedBlock],
+        target: RestoreTarget,
+    ) -> Result<RefillPlan, Error> {
         let table = self.editor.read(tenant).await?.map(|view| view.table);
         let blocks = table.as_deref().map(TableSnapshot::blocks).unwrap_or_default();
         let whole = BTreeSet::of(blocks.iter().filter(|b| !b.has_pending_deletes()).map(|b| &*b.name.0));
         let (present, absent): (Vec<_>, Vec<_>) = offered.iter().partition(|block| whole.contains(block.name.as_str()));
         let added = Vec::from_iter(absent.iter().map(|block| (block.max_ts, block.bytes)));
         Ok(RefillPlan {
+            target: Some(target),
             present: present.iter().map(|block| block.name.clone()).collect_tree(),
             has_blocks: !blocks.is_empty(),
             has_deletes: blocks.iter().any(|block| block.has_pending_deletes()),

@@ -89,7 +89,8 @@ impl Recovery {
             self.keep_settings_archived(interval),
             self.keep_replaying(interval),
             self.keep_claiming_copies(),
-            self.keep_watching_backups()
+            self.keep_watching_backups(),
+            self.keep_reporting_drills()
         );
     }
 
@@ -182,6 +183,9 @@ impl RecoveryService for Recovery {
         Box::pin(async move {
             if let Some(ruler) = self.ruler.get().and_then(Weak::upgrade).filter(|_| request.prefetches) {
                 ruler.prefetcher.after_flush().await;
+            }
+            if request.catches_up {
+                self.meta().barrier().await.map_err(|e| format!("catch up with meta: {e}"))?;
             }
             let mut led = self.alerting.host.groups();
             led.retain(|group| request.archives && group.is_leader());

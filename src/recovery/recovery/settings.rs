@@ -1,7 +1,7 @@
 //! Collects and restores what tenants have stored apart from samples.
 //!
 //! *Invariants:* restoring adds only what the cluster lacks, so it never reverts a later change. Rule groups from files
-//! and the state of alerts are left out.
+//! and the state of alerts are left out. A tenant that was a drill is one again before it gets anything else.
 //!
 //! *Not here:* when settings are archived (`archiver`).
 
@@ -53,6 +53,7 @@ impl Settings {
             settings.receivers = state.config.as_deref().map(|config| Receivers::Plain(config.into()));
         }
         meta.limits.iter().for_each(|(tenant, limits)| all.tenant(tenant).limits.clone_from(limits));
+        meta.drill_tenants().iter().for_each(|tenant| all.tenant(tenant).drill = true);
         all.tenants.retain(|_, settings| *settings != TenantSettings::default());
         all
     }
@@ -187,6 +188,9 @@ impl Recovery {
         let (key, mut left) = (&self.key()?, settings.only_receivers());
         let restore = |(name, settings): (String, TenantSettings)| async move {
             let tenant = TenantId::new(&name).map_err(|reason| Error::new(Kind::Invalid, reason))?;
+            if settings.drill {
+                self.restore_drill(&tenant).await?;
+            }
             let is_complete = self.restore_receivers(&tenant, &settings, key.as_ref()).await?;
             self.restore_tenant(&tenant, settings).await.map(|()| (name, is_complete))
         };

@@ -2,7 +2,7 @@
 //!
 //! In 2.0 they travel with each series, so every sending node keeps them. In 1.0, meta's leader sends them separately.
 //!
-//! *Invariants:* no sample waits for them.
+//! *Invariants:* no sample waits for them. A drill sends none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,12 +36,11 @@ pub(super) async fn run(context: Arc<Context>, to: Arc<Destination>) {
 }
 
 async fn refresh(context: &Context, to: &Destination) -> Result<(), String> {
-    let job = QueryJob {
-        tenant: TenantId::new(&to.config.tenant)?,
-        kind: QueryKind::Metadata,
-        text: String::new(),
-        times: None,
-    };
+    let tenant = TenantId::new(&to.config.tenant)?;
+    if context.meta.views.current().withheld(&tenant).is_some() {
+        return Ok(());
+    }
+    let job = QueryJob { tenant, kind: QueryKind::Metadata, text: String::new(), times: None };
     let reader = Reader::UNRESTRICTED;
     let rows = context.queries.look_up_as(&reader, job, |querier: &Querier, active: &ActiveQuery| {
         querier.metadata(&active.job.tenant, None, &active.budget).boxed()

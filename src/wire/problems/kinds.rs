@@ -170,6 +170,9 @@ kinds! {
         "Check that the nodes can write to the bucket, and that all have the same `archive.key_file`.";
     RESTORE_INCOMPLETE: "restore_incomplete", CRITICAL, "MetrolithRestoreIncomplete", pages 0,
         "Correct the cause: the cluster keeps trying. To give that part up, delete its directory from the bucket.";
+    TENANT_SILENT: "tenant_silent", WARNING, "MetrolithTenantSilent",
+        "If the copy replaces its original, run `metrolith cluster promote --tenant`. Otherwise delete its rules when \
+         you are done.";
     BACKUPS_STOPPED: "backups_stopped", WARNING, "MetrolithBackupsStopped",
         "Repair the job that runs `metrolith backup`. If you want no more backups, run `metrolith backup --stopped`.";
     RULES_FAILING: "rules_failing", WARNING, "MetrolithRuleEvaluationsFail",

@@ -50,6 +50,7 @@ const RULES: &[[&str; 3]] = &[
     ["lost_in_recovery", "", "a recovery has lost the state of alerts, or samples to send"],
     ["archive_incomplete", "5m", "a restore from the bucket would lack something"],
     ["restore_incomplete", "1m", "samples or receivers in the archive are not restored"],
+    ["tenant_silent", "15m", "a restored tenant notifies and sends nothing"],
     ["backups_stopped", "15m", "the next backup is overdue"],
     ["rules_failing", "5m", "rules fail to evaluate"],
     ["rules_behind", "5m", "rule groups are behind, so their alerts are late"],

@@ -44,8 +44,8 @@ impl NotifyContext {
         self.is_lone || self.liveness.has_recent_pulse()
     }
 
-    pub(super) fn is_drill(&self) -> bool {
-        self.client.meta.views.current().is_drill()
+    pub(super) fn withheld(&self, tenant: &TenantId) -> Option<&'static str> {
+        self.client.meta.views.current().withheld(tenant)
     }
 
     /// The current state of an alert, or `None` if this node no longer sends it.

@@ -201,20 +201,24 @@ impl Notifier {
     /// Runs until dropped.
     #[metrolith_macros::boxed]
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.discover(), self.run_queues(), self.run_upkeep(), self.follow_promotion());
+        tokio::join!(self.discover(), self.run_queues(), self.run_upkeep(), self.follow_drills());
     }
 
-    async fn follow_promotion(&self) {
-        if self.context.is_drill() {
-            drill::ended(&self.context.client.meta.views).await;
+    async fn follow_drills(&self) {
+        let views = &self.context.client.meta.views;
+        let mut seen = views.current().drill_changes();
+        loop {
+            drill::changed(views, seen).await;
+            seen = views.current().drill_changes();
             self.queues.outdated.notify_one();
         }
     }
 
-    /// The number of firing alerts of all tenants' rules.
-    pub fn firing_count(&self) -> usize {
+    /// The number of firing alerts of the rules of the `selected` tenants.
+    pub fn firing_count(&self, selected: impl Fn(&TenantId) -> bool) -> usize {
         let groups = self.context.client.state.read().groups.clone();
-        let fired = groups.iter().flat_map(|(key, group)| tracker::fired_alerts(&Arc::new(key.clone()), group));
+        let groups = groups.iter().filter(|(key, _)| selected(&key.tenant));
+        let fired = groups.flat_map(|(key, group)| tracker::fired_alerts(&Arc::new(key.clone()), group));
         fired.filter(|alert| alert.is_firing).count()
     }
 

@@ -28,7 +28,6 @@ use super::reports::{self, DeliveryRecorder};
 use super::target::{AlertmanagerSet, without_login};
 use crate::alerting::replicated::open_alerts::Destination;
 use crate::env::work::{SpawnBoxed, reap};
-use crate::meta::drill::WITHHELD;
 use crate::model::{Labels, TenantId};
 use crate::problems::{Problem, kinds};
 
@@ -46,8 +45,8 @@ pub(super) struct Queue {
     destination: Destination,
     pub url: String,
     url_with_login: String,
-    /// In a drill, the queue only records what it would send. A promotion replaces it.
-    pub is_withheld: bool,
+    /// In a drill, the queue only records what it would send, with this answer. A promotion replaces it.
+    pub withheld: Option<&'static str>,
     state: Mutex<QueueState>,
     wake: Notify,
 }
@@ -65,14 +64,19 @@ struct QueueState {
 }
 
 impl Queue {
-    pub(super) fn new(destination: Destination, url: String, set: Arc<AlertmanagerSet>, is_withheld: bool) -> Self {
+    pub(super) fn new(
+        destination: Destination,
+        url: String,
+        set: Arc<AlertmanagerSet>,
+        withheld: Option<&'static str>,
+    ) -> Self {
         let (backlog, expansions, reports) = (Backlog::new(), HashMap::new(), DeliveryRecorder::default());
         let state = QueueState { set, backlog, in_flight: 0, expansions, needs_audit: true, reports, rejection: None };
         Self {
             destination,
             url: without_login(&url),
             url_with_login: url,
-            is_withheld,
+            withheld,
             state: Mutex::new(state),
             wake: Notify::new(),
         }
@@ -107,7 +111,7 @@ impl Queue {
     pub(super) fn problems(&self, operator: &TenantId) -> Vec<Problem> {
         let (state, tenant) = (self.state.lock(), &self.destination.0);
         let rejection = || state.rejection.clone().filter(|_| state.backlog.has_rejected_halves());
-        let Some(error) = state.reports.failure().or_else(rejection).filter(|_| !self.is_withheld) else {
+        let Some(error) = state.reports.failure().or_else(rejection).filter(|_| self.withheld.is_none()) else {
             return Vec::new();
         };
         let text = format!("Alerts of tenant {tenant} do not reach {}.", self.url);
@@ -182,7 +186,7 @@ impl Sender {
         };
         match self.prepare(&batch.keys).await {
             Some(alerts) if alerts.is_empty() => {}
-            Some(alerts) if queue.is_withheld => self.withhold(&alerts).await,
+            Some(alerts) if queue.withheld.is_some() => self.withhold(&alerts).await,
             Some(alerts) => self.post(&alerts, batch.failures).await,
             None => {
                 queue.push(&batch.keys);
@@ -280,7 +284,7 @@ impl Sender {
             alerts = self.look_up(keys);
             self.drop_needless_resolutions(&mut alerts);
         }
-        if queue.is_withheld {
+        if queue.withheld.is_some() {
             return Some(alerts);
         }
         alerts.retain_mut(|alert| self.annotate(alert));
@@ -313,7 +317,7 @@ impl Sender {
         let firing = self.firing_by_labels();
         let (open, is_replicated) =
             (self.context.ledger.at(&self.queue.destination), self.context.ledger.is_replicated());
-        let promoted_ms = self.context.client.meta.views.current().promoted_ms();
+        let promoted_ms = self.context.client.meta.views.current().promoted_ms(&self.queue.destination.0);
         let mut state = self.queue.state.lock();
         alerts.retain(|alert| {
             let is_from_drill = promoted_ms.is_some_and(|ms| alert.starts_at <= ms);
@@ -356,7 +360,7 @@ impl Sender {
 
     async fn withhold(&mut self, alerts: &[Notification]) {
         let (queue, context) = (&self.queue, &self.context);
-        let events = queue.state.lock().reports.record(&queue.url, alerts, Some(WITHHELD), context.clock.now_ms());
+        let events = queue.state.lock().reports.record(&queue.url, alerts, queue.withheld, context.clock.now_ms());
         reports::propose(&context.client, events).await;
     }
 

@@ -68,7 +68,7 @@ impl Queues {
             let of_queues = Vec::from_iter(queues.values().map(|running| running.queue.problems(&settings.operator)));
             // The built-in Alertmanager has other receivers than the external ones.
             let is_spared = queues.values().zip(&of_queues).any(|(running, problems)| {
-                problems.is_empty() && running.queue.url != LOCAL_URL && !running.queue.is_withheld
+                problems.is_empty() && running.queue.url != LOCAL_URL && running.queue.withheld.is_none()
             });
             for (running, problems) in queues.values().zip(of_queues) {
                 let is_replica = is_spared && running.queue.url != LOCAL_URL;
@@ -90,22 +90,23 @@ impl Queues {
         needed.extend(context.groups.lock().keys().map(|key| key.tenant.clone()));
         needed.extend(context.ledger.read(OpenAlerts::destinations).into_iter().map(|(tenant, _)| tenant));
         tenants.retain(|tenant, _| needed.contains(tenant));
-        let is_drill = context.is_drill();
         for tenant in needed {
             let (is_complete, alertmanagers) = (targets.is_discovered(&tenant), targets.alertmanagers(&tenant));
             let queues = tenants.entry(tenant.clone()).or_default();
             // A task ends only by a panic, and is then replaced.
             queues
                 .retain(|id, running| !running.task.is_finished() && (!is_complete || alertmanagers.contains_key(id)));
-            queues.retain(|_, running| is_drill || !running.queue.is_withheld);
+            // The built-in Alertmanager routes the alerts of a drill, and withholds its notifications.
+            let reason = context.withheld(&tenant);
+            let withheld_at = |url: &str| reason.filter(|_| url != LOCAL_URL);
+            queues.retain(|_, running| running.queue.withheld == withheld_at(&running.queue.url));
             for (id, (url, set)) in alertmanagers {
                 if let Some(running) = queues.get(&id) {
                     running.queue.configure(set);
                     continue;
                 }
-                // The built-in Alertmanager routes the alerts of a drill, and withholds its notifications.
-                let is_withheld = is_drill && url != LOCAL_URL;
-                let queue = Arc::new(Queue::new((tenant.clone(), id), url, set, is_withheld));
+                let withheld = withheld_at(&url);
+                let queue = Arc::new(Queue::new((tenant.clone(), id), url, set, withheld));
                 queue.push(&Vec::from_iter(context.own_alerts(&tenant).into_iter().map(|alert| alert.key)));
                 let task = tasks.spawn_boxed(Arc::clone(&queue).run(Arc::clone(context)));
                 queues.insert(id, RunningQueue { queue, task });

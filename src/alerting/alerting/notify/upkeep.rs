@@ -118,8 +118,11 @@ impl<'a> Upkeep<'a> {
         let (now, link) = (self.context.clock.now_ms(), format!("{}/", self.context.external_url));
         // A node that was removed from the cluster lacks a majority too.
         let is_member = self.context.client.meta.views.current().has_node(self.context.me);
-        problems.retain(|_| is_member && self.context.liveness.is_ruler() && !self.context.is_drill());
+        problems.retain(|_| is_member && self.context.liveness.is_ruler());
         for ((to, labels), alert) in &settings.alerts(&problems, &self.context.external_url) {
+            if self.context.withheld(to).is_some() {
+                continue;
+            }
             for (url, set) in targets.alertmanagers(to).into_values().filter(|(url, _)| url != LOCAL_URL) {
                 let Some(sent) = set.sent_labels(to, labels) else { continue };
                 let bare = Notification::new(AlertKey::Builtin(labels.clone()), sent, now, link.clone());

@@ -989,7 +989,7 @@ paths:
   /api/v1/admin/cluster/replication:
     post: {tags: [operators], operationId: cluster_replication, summary: Changes the number of copies of each shard, parameters: [{name: copies, in: query, required: true, description: An odd number up to 7, schema: {type: integer}}, {name: fewer_copies, in: query, description: Confirms a lower number, schema: {type: boolean}}], responses: *done}
   /api/v1/admin/cluster/promote:
-    post: {tags: [operators], operationId: cluster_promote, summary: Ends the silence of a drill, parameters: [{name: 'yes', in: query, description: Applies the change instead of only describing it, schema: {type: boolean}}], responses: *object_replies}
+    post: {tags: [operators], operationId: cluster_promote, summary: Ends the silence of a drill, parameters: [{name: tenant, in: query, description: Promotes this restored tenant instead of the cluster, schema: {type: string}}, {name: 'yes', in: query, description: Applies the change instead of only describing it, schema: {type: boolean}}], responses: *object_replies}
   /api/v1/admin/backups:
     post: {tags: [operators], operationId: record_backup, summary: Records that a complete backup has just ended, responses: *done}
     delete: {tags: [operators], operationId: forget_backups, summary: Forgets the times of the backups and so expects no further one, responses: *done}

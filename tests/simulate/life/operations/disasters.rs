@@ -63,7 +63,7 @@ pub(super) fn restore_tenant(life: &mut Life) -> Option<()> {
     let name = if target == tenant { String::new() } else { format!("--as {target}") };
     let settings = if with_settings { "" } else { "--without-settings" };
     life.command(&format!(
-        "restore --from {BACKUPS} --at {} --tenant {tenant} {name} {settings} --yes --url $URL",
+        "restore --from {BACKUPS} --at {} --tenant {tenant} {name} {settings} --replace-production --yes --url $URL",
         backup.time
     ));
     let restored = saved.as_tenant(target);
@@ -169,7 +169,7 @@ pub(super) fn restore_all(life: &mut Life) -> Option<()> {
     let backup = life.dice.pick(&life.notes.backups)?;
     go_back_to(life, &backup, backup.state.clone());
     life.world.bucket(&life.bucket).lose_all();
-    let id = restore_copy(life, &backup, &life.bucket.clone());
+    let id = restore_copy(life, &backup, &format!("{} --replace-production", life.bucket));
     life.found(life.dice.among(&[1, 1, 1, 3]), &id);
     life.await_read_only_node();
     Some(())
@@ -213,7 +213,7 @@ pub(super) fn lose_bucket(life: &mut Life) -> Option<()> {
     note_flushes(life);
     life.world.bucket(&life.bucket).lose_all();
     let needs_tenants = life.within(MINUTE, |life| {
-        match life.try_command(&format!("restore --from {BACKUPS} --to {} --yes", life.bucket)) {
+        match life.try_command(&format!("restore --from {BACKUPS} --to {} --replace-production --yes", life.bucket)) {
             Ok(_) => Ok(false),
             Err(advice) if advice.contains("incomplete") => Ok(true),
             Err(advice) if may_be_marked && advice.contains("use --tenant") => Ok(true),

@@ -59,18 +59,18 @@ impl Context {
         }
     }
 
-    pub(super) fn is_drill(&self) -> bool {
-        self.service.client().meta.views.current().is_drill()
+    pub(super) fn withheld(&self, tenant: &TenantId) -> Option<&'static str> {
+        self.service.client().meta.views.current().withheld(tenant)
     }
 
     /// A drill sends nothing, so even its death leaves nothing to resolve.
-    pub(super) fn claims_list_alerts(&self) -> bool {
+    pub(super) fn claims_list_alerts(&self, tenant: &TenantId) -> bool {
         let cluster = self.service.client().meta.views.current();
-        !cluster.is_drill() && cluster.protocol_level() >= protocol::UNCONFIRMED_ALERTS
+        cluster.withheld(tenant).is_none() && cluster.protocol_level() >= protocol::UNCONFIRMED_ALERTS
     }
 
-    pub(super) fn promoted_ms(&self) -> Option<i64> {
-        self.service.client().meta.views.current().promoted_ms()
+    pub(super) fn promoted_ms(&self, tenant: &TenantId) -> Option<i64> {
+        self.service.client().meta.views.current().promoted_ms(tenant)
     }
 
     /// Whether a pulse has just committed, and the local replica has applied that pulse or the one before.

@@ -144,7 +144,7 @@ impl Dispatcher {
             let live = has_majority.then(|| Owners::of(&state.read()).nodes().collect());
             observer.slack = context.liveness.slack();
             let mut new = observer.observe(now, &state.alertmanager.dispatchers(), live);
-            new.promoted_ms = context.promoted_ms();
+            new.drill_changes = self.service.client().meta.views.current().drill_changes();
             let is_unserved = has_majority && new.owners.is_empty();
             if is_unserved && now >= warn_at {
                 tracing::error!("{UNSERVED}");

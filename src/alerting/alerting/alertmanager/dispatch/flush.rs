@@ -188,9 +188,9 @@ impl Flush {
             let left_ms = self.ticked.tick_ms + self.subject.route().group_interval_ms - self.context.clock.now_ms();
             let deadline = Instant::now() + Duration::from_millis(left_ms.max(0).unsigned_abs()).max(MIN_RETRY_TIME);
             let mut sending = Sending { flush: self, at, version, lane: &lane, deadline, delivery: None, failures: 0 };
-            let end = match self.context.is_drill() {
-                true => Box::pin(sending.withhold()).await,
-                false => sending.run().await.unwrap_or(End::Interrupted),
+            let end = match self.context.withheld(&self.subject.tenant) {
+                Some(reason) => Box::pin(sending.withhold(reason)).await,
+                None => sending.run().await.unwrap_or(End::Interrupted),
             };
             if end == End::Interrupted && sending.failures == 0 {
                 self.record_unsent(notice);
@@ -323,9 +323,9 @@ impl<'a> Sending<'a> {
     }
 
     /// This is no failure: nothing is retried or reported, and resolved alerts leave their group.
-    async fn withhold(&mut self) -> End {
+    async fn withhold(&mut self, reason: &str) -> End {
         let attempt = match self.render().await {
-            Ok(delivery) => withheld(&delivery),
+            Ok(delivery) => withheld(&delivery, reason),
             Err(error) => Attempt::new(Verdict::Rejected, None, error),
         };
         self.flush.record(&self.flush.plan.notices[self.at], Some(&attempt));

@@ -14,7 +14,6 @@ use crate::alertmanager::receivers::{Attempt, Delivery, Notification, Verdict};
 use crate::alertmanager::route::Route;
 use crate::alertmanager::template::{AlertData, Data, GroupData};
 use crate::http_client::AddressGuard;
-use crate::meta::drill::WITHHELD;
 use crate::model::{Labels, TenantId};
 
 /// The group that a notification is about.
@@ -65,9 +64,9 @@ impl Subject {
 }
 
 /// What a drill has in place of an attempt.
-pub(super) fn withheld(delivery: &Delivery) -> Attempt {
+pub(super) fn withheld(delivery: &Delivery, reason: &str) -> Attempt {
     let note = delivery.message.template_error.as_ref().map(|error| format!("; a template fails: {error}"));
-    Attempt::new(Verdict::Rejected, None, format!("{WITHHELD}{}", note.unwrap_or_default()))
+    Attempt::new(Verdict::Rejected, None, format!("{reason}{}", note.unwrap_or_default()))
 }
 
 /// By job and instance, with alerts that lack them last. Then fewer labels go first, and so does a missing label.

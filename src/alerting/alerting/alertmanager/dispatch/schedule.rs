@@ -91,6 +91,8 @@ pub(super) struct Schedule {
     last_pass_ms: i64,
     /// When this node learned of the promotion. It may have withheld notifications until then.
     promotion_seen_ms: Option<i64>,
+    /// That of the standing in the last pass.
+    drill_changes: usize,
     /// When the clock was last set back.
     set_back_at: Option<Instant>,
     /// The version of the stored alerts, and when this node first saw it.
@@ -112,6 +114,7 @@ impl Schedule {
             is_outdated: true,
             last_pass_ms: 0,
             promotion_seen_ms: None,
+            drill_changes: 0,
             set_back_at: None,
             alerts_seen: (0, Instant::now()),
         }
@@ -188,7 +191,9 @@ impl Schedule {
         if self.alerts_seen.0 != state.alerts_version {
             self.alerts_seen = (state.alerts_version, Instant::now());
         }
-        self.promotion_seen_ms = self.promotion_seen_ms.or(self.standing.promoted_ms.map(|_| now));
+        if std::mem::replace(&mut self.drill_changes, self.standing.drill_changes) != self.drill_changes {
+            self.promotion_seen_ms = self.promotion_seen_ms.or(self.context.promoted_ms(&self.tenant).map(|_| now));
+        }
         if !self.is_active() {
             return Vec::new();
         }
@@ -255,8 +260,8 @@ impl Schedule {
             return Some(timeline.tick_after(anchor, flushed_ms));
         };
         timer.flushed_ms = tick;
-        let planner =
-            Planner { index, state, group, integrations, timeline, tick, promoted_ms: self.context.promoted_ms() };
+        let promoted_ms = self.context.promoted_ms(&self.tenant);
+        let planner = Planner { index, state, group, integrations, timeline, tick, promoted_ms };
         let is_catching_up = self.alerts_seen.1.elapsed() < CATCH_UP_TIME + self.context.liveness.slack();
         let mut plan = match is_alone {
             true => planner.plan_alone(&unrecorded.unwrap_or_default(), is_catching_up, &mut pass.sources),
@@ -280,7 +285,7 @@ impl Schedule {
     }
 
     fn flush(&mut self, id: u64, planner: &Planner<'_>, mut plan: Plan) -> Job {
-        if self.is_alone() || !self.context.claims_list_alerts() {
+        if self.is_alone() || !self.context.claims_list_alerts(&self.tenant) {
             plan.notices.iter_mut().for_each(|notice| notice.news.clear());
         }
         let Planner { index: Index { compiled, .. }, group, timeline, tick, .. } = *planner;

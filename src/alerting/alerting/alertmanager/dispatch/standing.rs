@@ -31,8 +31,8 @@ pub(super) enum Mode {
 pub(super) struct Standing {
     pub mode: Mode,
     pub owners: Vec<NodeId>,
-    /// When the cluster's drill ended, if it has had one.
-    pub promoted_ms: Option<i64>,
+    /// Makes each tenant look whether it was promoted.
+    pub drill_changes: usize,
     /// The nodes that keep their claims.
     holders: Vec<NodeId>,
 }
@@ -94,7 +94,7 @@ impl Observer {
         self.absences = dispatchers.iter().map(|node| (*node, absence(node))).collect_tree();
         let holders = self.absences.iter().filter(|(_, absence)| **absence < return_time).map(|(node, _)| *node);
         let mode = if self.returning.is_zero() { Mode::Majority } else { Mode::Waiting };
-        Standing { mode, owners, holders: holders.collect(), promoted_ms: None }
+        Standing { mode, owners, holders: holders.collect(), drill_changes: 0 }
     }
 }
 

@@ -86,11 +86,13 @@ impl Tester {
 
 async fn attempt(context: Arc<Context>, subject: Arc<Subject>, notice: Notice) -> TestOutcome {
     let (name, index, sender) = (notice.integration.kind.name(), notice.integration.index, Arc::clone(&context.sender));
-    let is_drill = context.is_drill();
+    let reason = context.withheld(&subject.tenant);
     let rendered = offload(async move { subject.render(&context, &notice) }).await;
     let attempt = match rendered.unwrap_or_else(|e| Err(format!("render the notification: {e}"))) {
-        Ok(delivery) if is_drill => withheld(&delivery),
-        Ok(delivery) => sender.attempt(&delivery).await,
+        Ok(delivery) => match reason {
+            Some(reason) => withheld(&delivery, reason),
+            None => sender.attempt(&delivery).await,
+        },
         Err(error) => Attempt::new(Verdict::Rejected, None, error),
     };
     TestOutcome { name, index, ok: attempt.verdict == Verdict::Delivered, answer: attempt.text }

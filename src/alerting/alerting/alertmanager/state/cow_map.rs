@@ -40,7 +40,7 @@ impl<K: Key, V: Clone> CowMap<K, V> {
         self.len
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 

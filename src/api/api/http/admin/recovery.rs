@@ -19,6 +19,7 @@ use serde_json::json;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::{ApiError, ErrorType, no_data, success};
+use crate::api::http::status::tenant_survey::TenantSurvey;
 use crate::compact::expiry::retention_id;
 use crate::env::work::{run_blocking, spawn};
 use crate::error::Error;
@@ -122,12 +123,22 @@ pub(super) async fn undo(
 
 /// `POST /tables/{tenant}/missing`: what restoring the blocks in the body would mean.
 pub(super) async fn plan_refill(
+    State(app): State<App>,
     Extension(recovery): Service,
     Path(name): Path<String>,
     body: Bytes,
 ) -> Result<Response, ApiError> {
     let (tenant, offered) = (tenant(&name)?, blocks_in::<OfferedBlock>(&body)?);
-    Ok(success(&recovery.plan_refill(&tenant, &offered).await.map_err(|e| ApiError::of(&e))?))
+    let survey = TenantSurvey::take(&app, Some(&tenant)).await;
+    if !survey.has_all_shards {
+        return Err(ApiError::new(
+            ErrorType::Unavailable,
+            "cannot tell whether the tenant is in use: a shard has no leader",
+        ));
+    }
+    let has_series = survey.tenants.get(&tenant).is_some_and(|used| used.active_series > 0);
+    let target = recovery.restore_target(&tenant, has_series).await.map_err(|e| ApiError::of(&e))?;
+    Ok(success(&recovery.plan_refill(&tenant, &offered, target).await.map_err(|e| ApiError::of(&e))?))
 }
 
 /// `POST /tables/{tenant}/missing/{id}`: ends an import with only what is missing. Repeat it while it tells a progress.

@@ -23,8 +23,8 @@ use crate::meta::admin::{ClusterAdmin, Removal};
 use crate::meta::membership::attainable;
 use crate::meta::state::SHARDS_MAX;
 use crate::meta::{self, NodeStatus, Placement, placement, protocol, shard_of_group};
-use crate::model::NodeId;
 use crate::model::cold::CollectTree;
+use crate::model::{NodeId, TenantId};
 use crate::proto::v1::HealthFinding;
 use crate::raft::{Group, GroupId, Members, ReplicaId};
 
@@ -288,20 +288,36 @@ pub(in crate::api::http) async fn replication(State(app): State<App>, params: Pa
     respond(admin(&app).set_replication(copies.ok_or_else(invalid)?, is_set(&params, FEWER_COPIES)?).await)
 }
 
-/// `POST /api/v1/admin/cluster/promote`: tells what a drill holds back, and with `yes` ends it.
+/// `POST /api/v1/admin/cluster/promote`: tells what the drill of the cluster or of `tenant` holds back, and with `yes`
+/// ends it.
 pub(in crate::api::http) async fn promote(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+    // A misspelt or empty `tenant` must not promote the cluster.
+    params.check_known(&["tenant", "yes"])?;
+    let only = params.all("tenant").next().map(TenantId::new).transpose();
+    let only = only.map_err(|reason| ApiError::parameter("tenant", reason))?;
     let applies = is_set(&params, "yes")?;
     app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
     let (state, config) = (app.cluster.views.current(), &app.ingest.config);
+    let drill_tenants = state.drill_tenants();
+    let is_promoted = |name: &str| match &only {
+        Some(tenant) => tenant.as_str() == name,
+        None => drill_tenants.iter().all(|tenant| tenant.as_str() != name),
+    };
+    let destinations = &config.reloaded().config.scraping.remote_write.destinations;
     let plan = json!({
         "drill": state.is_drill(),
+        "drillTenants": Vec::from_iter(drill_tenants.iter().map(TenantId::as_str)),
         "bucket": state.bucket,
-        "firingAlerts": app.rules.context.notifier.firing_count(),
-        "scrapeJobs": config.jobs().iter().count(),
-        "destinations": config.reloaded().config.scraping.remote_write.destinations.len(),
+        "firingAlerts": app.rules.context.notifier.firing_count(|tenant| is_promoted(tenant.as_str())),
+        "scrapeJobs": if only.is_some() { 0 } else { config.jobs().iter().count() },
+        "destinations": destinations.iter().filter(|to| is_promoted(&to.tenant)).count(),
     });
     if applies {
-        meta::drill::promote(&app.cluster, &app.ingest.flusher.bucket).await.map_err(|e| ApiError::of(&e))?;
+        let promoted = match &only {
+            Some(tenant) => meta::drill::promote_tenant(&app.cluster, tenant).await,
+            None => meta::drill::promote(&app.cluster, &app.ingest.flusher.bucket).await,
+        };
+        promoted.map_err(|e| ApiError::of(&e))?;
     }
     Ok(success(&plan))
 }
