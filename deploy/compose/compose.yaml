@@ -12,7 +12,10 @@ x-metrolith: &metrolith
     AWS_REGION: us-east-1
     AWS_ACCESS_KEY_ID: &user metrolith
     AWS_SECRET_ACCESS_KEY: &password ${METROLITH_S3_PASSWORD:-only-for-trying}
+    METROLITH_CLUSTER_SECRET_FILE: /etc/metrolith-cluster/secret
   depends_on:
+    make-secret:
+      condition: service_completed_successfully
     make-bucket:
       condition: service_completed_successfully
   restart: unless-stopped
@@ -33,19 +36,31 @@ services:
     <<: *metrolith
     hostname: metrolith-1
     command: [serve, --config, /etc/metrolith.yaml, --node-name, metrolith-1, --zone, a, --grpc-advertise, "metrolith-1:9095"]
-    volumes: ["./metrolith.yaml:/etc/metrolith.yaml:ro", "./alerts.yml:/etc/alerts.yml:ro", "data-1:/var/lib/metrolith"]
+    volumes:
+      - ./metrolith.yaml:/etc/metrolith.yaml:ro
+      - ./alerts.yml:/etc/alerts.yml:ro
+      - cluster-secret:/etc/metrolith-cluster:ro
+      - data-1:/var/lib/metrolith
     ports: ["127.0.0.1:9009:9009"]
   metrolith-2:
     <<: *metrolith
     hostname: metrolith-2
     command: [serve, --config, /etc/metrolith.yaml, --node-name, metrolith-2, --zone, b, --grpc-advertise, "metrolith-2:9095"]
-    volumes: ["./metrolith.yaml:/etc/metrolith.yaml:ro", "./alerts.yml:/etc/alerts.yml:ro", "data-2:/var/lib/metrolith"]
+    volumes:
+      - ./metrolith.yaml:/etc/metrolith.yaml:ro
+      - ./alerts.yml:/etc/alerts.yml:ro
+      - cluster-secret:/etc/metrolith-cluster:ro
+      - data-2:/var/lib/metrolith
     ports: ["127.0.0.1:9010:9009"]
   metrolith-3:
     <<: *metrolith
     hostname: metrolith-3
     command: [serve, --config, /etc/metrolith.yaml, --node-name, metrolith-3, --zone, c, --grpc-advertise, "metrolith-3:9095"]
-    volumes: ["./metrolith.yaml:/etc/metrolith.yaml:ro", "./alerts.yml:/etc/alerts.yml:ro", "data-3:/var/lib/metrolith"]
+    volumes:
+      - ./metrolith.yaml:/etc/metrolith.yaml:ro
+      - ./alerts.yml:/etc/alerts.yml:ro
+      - cluster-secret:/etc/metrolith-cluster:ro
+      - data-3:/var/lib/metrolith
     ports: ["127.0.0.1:9011:9009"]
 
   s3:
@@ -67,6 +82,21 @@ services:
     depends_on:
       s3:
         condition: service_healthy
+  # Creates the secret by which the nodes know each other, once.
+  make-secret:
+    image: *seaweedfs
+    user: root
+    working_dir: /cluster
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        test ! -s secret || exit 0
+        umask 077
+        od -An -v -N32 -tx1 /dev/urandom | tr -d ' \n' >new
+        chown 65532 new
+        mv new secret
+    volumes: ["cluster-secret:/cluster"]
 
   prometheus:
     image: docker.io/prom/prometheus:v3.5.0
@@ -101,6 +131,7 @@ services:
     restart: unless-stopped
 
 volumes:
+  cluster-secret:
   data-1:
   data-2:
   data-3:

@@ -3,6 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - rollout-guard.yaml
+  - cluster-secret.yaml
   - services.yaml
   - statefulset.yaml
   - poddisruptionbudget.yaml

@@ -61,6 +61,8 @@ spec:
             - name: ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            # A variable, because 0.3.0 refuses the setting in a file.
+            - {name: METROLITH_CLUSTER_SECRET_FILE, value: /etc/metrolith-cluster/token}
           envFrom:
             # AWS_REGION, AWS_ACCESS_KEY_ID, …; not needed with workload identity.
             - secretRef: {name: metrolith-bucket, optional: true}
@@ -96,11 +98,15 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/metrolith}
             - {name: config, mountPath: /etc/metrolith, readOnly: true}
+            - {name: cluster, mountPath: /etc/metrolith-cluster, readOnly: true}
             # - {name: tls, mountPath: /etc/metrolith-tls, readOnly: true}
             # - {name: alertmanager, mountPath: /etc/metrolith-alertmanager, readOnly: true}
       volumes:
         - name: config
           configMap: {name: metrolith}
+        # `items` makes a pod wait until the key is there.
+        - name: cluster
+          secret: {secretName: metrolith-cluster-secret, items: [{key: token, path: token}]}
         # - {name: tls, secret: {secretName: metrolith-tls}}
         # - {name: alertmanager, secret: {secretName: metrolith-alertmanager}}
   volumeClaimTemplates:

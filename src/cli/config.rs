@@ -21,6 +21,9 @@ use crate::store::Bucket;
 use crate::{operator, yaml};
 
 const MAX_OBJECT_BYTES: usize = 64 << 20;
+const FLAGS_DECIDE: &str = "with --config.file, a node accepts pushed samples only with \
+    --web.enable-remote-write-receiver. One that began with 0.3.0 or earlier starts only with that flag or with \
+    --no-web.enable-remote-write-receiver. To check your flags too, run `metrolith config check -- FLAGS`";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -33,7 +36,11 @@ enum Command {
     /// Load a configuration file and the files that it names as `serve` would, and report errors
     Check {
         /// YAML configuration file
-        file: PathBuf,
+        #[arg(required_unless_present = "line")]
+        file: Option<PathBuf>,
+        /// In place of the file: all flags of the node, such as those of Prometheus
+        #[arg(last = true, value_name = "FLAGS", conflicts_with = "file")]
+        line: Vec<String>,
         /// Print the effective settings and where each was set
         #[arg(long)]
         print: bool,
@@ -91,6 +98,11 @@ fn check_named_files(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Only the name tells, because Metrolith's own file may have the same content.
+fn is_of_prometheus(file: &Path) -> bool {
+    file.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"prometheus"))
+}
+
 fn chart_values(file: &Path) -> anyhow::Result<String> {
     let text = match file == Path::new("-") {
         true => yaml::read_text(std::io::stdin())?,
@@ -117,17 +129,24 @@ fn chart_values(file: &Path) -> anyhow::Result<String> {
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match args.command {
-        Command::Check { file, print, syntax_only } => {
-            let loaded = Config::load(Some(&file), &environment::process_variable, &[])?;
+        Command::Check { file, line, print, syntax_only } => {
+            let loaded = match &file {
+                Some(file) => Config::load(Some(file), &environment::process_variable, &[])?,
+                None => super::serve::dry_run(&line)?,
+            };
             for warning in &loaded.warnings {
                 eprintln!("warning: {warning}");
             }
             if !syntax_only {
                 check_named_files(&loaded.config)?;
             }
+            if file.as_deref().is_some_and(is_of_prometheus) {
+                eprintln!("note: {FLAGS_DECIDE}");
+            }
+            let subject = file.map_or_else(|| "the configuration".to_owned(), |file| file.display().to_string());
             match print {
                 true => out.write_all(LiveConfig::from(loaded).to_yaml_with_overrides().as_bytes())?,
-                false => writeln!(out, "{} is valid", file.display())?,
+                false => writeln!(out, "{subject} is valid")?,
             }
         }
         Command::FromOperator { file } => {

@@ -13,6 +13,7 @@
 //! *Not here:* the node (`node`), what the settings mean (`config`).
 
 mod defaults;
+mod doors;
 mod first_start;
 mod prometheus;
 mod swap;
@@ -51,6 +52,8 @@ SIGTERM stops the node gracefully; kill -9 is safe too.";
 #[derive(Debug)]
 pub(super) struct Args {
     config: Option<PathBuf>,
+    /// Whether `--config` names it, which Prometheus does not know.
+    has_own_file: bool,
     /// Dotted key and text of every flag given.
     flags: Vec<(String, String)>,
     prometheus: prometheus::Flags,
@@ -105,7 +108,9 @@ impl clap::FromArgMatches for Args {
         }
         flags.extend(prometheus.settings.iter().cloned());
         let default_file = || prometheus.default_file().filter(|file| file.is_file());
-        Ok(Self { config: config.or_else(|| prometheus.config_file.clone()).or_else(default_file), flags, prometheus })
+        let has_own_file = config.is_some();
+        let config = config.or_else(|| prometheus.config_file.clone()).or_else(default_file);
+        Ok(Self { config, has_own_file, flags, prometheus })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -123,12 +128,27 @@ impl Args {
             self.config.clone_from(&self.prometheus.config_file);
         }
         defaults::find_tsdb(&mut self.prometheus, volume);
+        let has_its_files = self.config.is_some() || self.prometheus.tsdb_path.is_some();
+        self.prometheus.is_in_place = self.prometheus.are_given && has_its_files && !self.has_own_file;
     }
 
     fn load(&self, defaults: &Config, adoption: Adoption) -> Result<LoadedConfig, config::Error> {
         let file = self.config.as_deref();
         let mut loaded = defaults.clone().load_over(adoption, file, &environment::process_variable, &self.flags)?;
         self.prometheus.add_features(&mut loaded.config);
+        Ok(loaded)
+    }
+
+    /// Loads the configuration with all warnings, and fails if the node must not start with it.
+    fn load_checked(&self, defaults: &Config, first: Option<FirstStart>) -> Result<LoadedConfig, config::Error> {
+        let (flags, adoption) = (&self.prometheus, first_start::adoption(first, &self.prometheus));
+        let mut loaded = self.load(defaults, adoption)?;
+        loaded.warnings.extend(defaults::unadopted(&loaded.config, flags, adoption));
+        loaded.warnings.extend(flags.warnings.iter().cloned());
+        loaded.warnings.extend(defaults::check(&loaded.config, flags)?);
+        if flags.is_in_place {
+            doors::check_choice(&loaded, first)?;
+        }
         Ok(loaded)
     }
 
@@ -141,12 +161,29 @@ impl Args {
         }
         // Only the directories count here, but `retention_1h` is valid only beside a retention.
         let lenient = Adoption { sets_retention: true, ..Adoption::default() };
-        let first = FirstStart::find(&self.load(&defaults, lenient)?.config, flags)?;
+        let given = self.load(&defaults, lenient)?;
+        let first = FirstStart::find(&given.config, flags)?;
+        if flags.is_in_place {
+            doors::close(&mut defaults, &given, first);
+        }
         if first.is_some() && self.config == flags.default_file() {
             defaults.http.set_port(defaults::PROMETHEUS_PORT);
         }
         Ok((defaults, first))
     }
+}
+
+/// Loads what `serve` would with this command line, and changes nothing. The warnings name the APIs that are off.
+pub(super) fn dry_run(line: &[String]) -> anyhow::Result<LoadedConfig> {
+    let command = <Args as clap::Args>::augment_args(Command::new("serve").no_binary_name(true));
+    let flags = line.iter().skip_while(|word| *word == "serve");
+    let parsed = <Args as clap::FromArgMatches>::from_arg_matches(&command.get_matches_from(flags));
+    let mut args = parsed.unwrap_or_else(|error| error.exit());
+    args.complete();
+    let (defaults, first) = args.defaults()?;
+    let mut loaded = args.load_checked(&defaults, first)?;
+    loaded.warnings.extend(doors::closed(&loaded.config).into_iter().map(str::to_owned));
+    Ok(loaded)
 }
 
 /// Runs a node until shutdown.
@@ -155,13 +192,10 @@ pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
     let process = ProcessUsage::read();
     args.complete();
     let (defaults, first) = args.defaults()?;
-    let (tsdb, adoption) = (args.prometheus.tsdb_path.clone(), first_start::adoption(first, &args.prometheus));
+    let tsdb = args.prometheus.tsdb_path.clone();
     let file = args.config.clone();
     let load = move || {
-        let mut loaded = args.load(&defaults, adoption)?;
-        loaded.warnings.extend(defaults::unadopted(&loaded.config, &args.prometheus, adoption));
-        loaded.warnings.extend(args.prometheus.warnings.iter().cloned());
-        loaded.warnings.extend(defaults::check(&loaded.config, &args.prometheus)?);
+        let mut loaded = args.load_checked(&defaults, first)?;
         let memory = process.memory_limit_bytes(loaded.config.memory_limit_bytes);
         if let Some(real) = process.memory_limit_bytes(ByteSize(0)).filter(|real| Some(*real) < memory) {
             loaded.warnings.push(format!(
@@ -245,6 +279,45 @@ mod tests {
         for both in [["--config=a", "--config.file=b"], ["--limits-retention=9d", "--storage.tsdb.retention.time=1d"]] {
             assert!(parse(&both).unwrap_err().to_string().contains("remove one of them"));
         }
+    }
+
+    /// Whether push, OTLP, rules and reloads are on, for a node in `dir` with further flags.
+    fn doors(dir: &std::path::Path, flags: &str) -> anyhow::Result<[bool; 4]> {
+        let file = dir.join("prometheus.yml");
+        std::fs::write(&file, "{}")?;
+        let line = format!("--data-dir={} {}", dir.display(), flags.replace("FILE", file.to_str().unwrap()));
+        let config = dry_run(&Vec::from_iter(line.split(' ').map(str::to_owned)))?.config;
+        Ok([config.enable_push_api, config.enable_otlp_api, config.enable_rule_api, config.enable_reload_api])
+    }
+
+    #[test]
+    fn only_in_the_place_of_prometheus_do_the_apis_need_flags() {
+        let dir = tempfile::tempdir().unwrap();
+        for (flags, expected) in [
+            ("--config=FILE", [true; 4]),
+            ("--config=FILE --enable-feature=promql-per-step-stats", [true; 4]),
+            ("--log.level=debug", [true; 4]),
+            ("--config.file=FILE", [false; 4]),
+            ("--config.file=FILE --web.enable-remote-write-receiver", [true, false, false, false]),
+            ("--config.file=FILE --web.enable-otlp-receiver --web.enable-lifecycle", [false, true, false, true]),
+            ("--config.file=FILE --enable-rule-api", [false, false, true, false]),
+        ] {
+            assert_eq!(doors(dir.path(), flags).unwrap(), expected, "{flags}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_took_pushes_must_be_told_whether_it_still_does() {
+        let dir = tempfile::tempdir().unwrap();
+        let doors = |flags: &str| doors(dir.path(), &format!("--config.file=FILE{flags}"));
+        std::fs::write(dir.path().join("node.json"), "{}").unwrap();
+        let of_0_3 = r#"{"is_founder": true, "had_empty_bucket": true}"#;
+        std::fs::write(dir.path().join("prometheus-flags.json"), of_0_3).unwrap();
+        for undecided in ["", " --web.enable-otlp-receiver"] {
+            assert!(doors(undecided).unwrap_err().to_string().contains("add --web.enable-remote-write-receiver"));
+        }
+        assert_eq!(doors(" --web.enable-remote-write-receiver").unwrap(), [true, true, false, false]);
+        assert_eq!(doors(" --no-web.enable-remote-write-receiver").unwrap(), [false; 4]);
     }
 
     #[test]

@@ -322,13 +322,8 @@ async fn methods_prefixes_time_formats_and_encodings_are_accepted() {
     assert!(compressed.headers()["vary"].to_str().unwrap().to_lowercase().contains("accept-encoding"));
     assert!(compressed.bytes().await.unwrap().starts_with(&[0x1f, 0x8b]));
 
-    let fetch = |origin: &'static str| {
-        let get = node.client.get(format!("{}/api/v1/query?query=1", node.url));
-        if origin.is_empty() { get } else { get.header("Origin", origin) }
-    };
-    let cross_origin = Reply::of(fetch("http://a.example").send().await.unwrap()).await;
-    assert_eq!(cross_origin.header("access-control-allow-origin"), "http://a.example");
-    assert_eq!(Reply::of(fetch("").send().await.unwrap()).await.header("access-control-allow-origin"), "");
+    let get = node.client.get(format!("{}/api/v1/query?query=1", node.url)).header("Origin", "http://a.example");
+    assert_eq!(Reply::of(get.send().await.unwrap()).await.header("access-control-allow-origin"), "");
     fixture.node.stop().await;
 }
 

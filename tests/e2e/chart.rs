@@ -1,12 +1,13 @@
 //! The Helm chart on a real API server: installation, scaling, and upgrades from the released chart.
 
+use std::path::Path;
 use std::process::Command;
 
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::discovery::kubernetes::Cluster;
-use crate::discovery::{TIMEOUT, send};
+use crate::discovery::{TIMEOUT, run, send};
 use crate::support::{root, tool, until};
 
 const CHART: &str = "deploy/helm/metrolith";
@@ -21,12 +22,7 @@ const MONITORS: &str = "/apis/monitoring.coreos.com/v1/servicemonitors";
 async fn the_chart_installs_scales_and_upgrades() {
     let Some(program) = tool("helm") else { return };
     let Some(cluster) = Cluster::start().await else { return };
-    let helm = |arguments: &str| {
-        let (mut command, home) = (Command::new(&program), cluster.dir.path());
-        command.env_clear().env("HOME", home).env("KUBECONFIG", home.join("kubeconfig")).current_dir(root());
-        let output = command.args(arguments.split(' ')).output().unwrap();
-        assert!(output.status.success(), "helm {arguments}: {}", String::from_utf8_lossy(&output.stderr));
-    };
+    let helm = |arguments: &str| try_helm(&program, &cluster, arguments).unwrap();
     define_service_monitors(&cluster).await;
 
     helm(&format!("install new {CHART}"));
@@ -58,6 +54,42 @@ async fn the_chart_installs_scales_and_upgrades() {
         helm(&format!("upgrade old {CHART} --set {values}"));
         assert_eq!(has_admin_api(&cluster, "old").await, is_on, "{values}");
     }
+}
+
+#[tokio::test]
+async fn kubernetes_fills_in_the_cluster_secret_and_upgrades_keep_it() {
+    let (Some(program), Some(manager)) = (tool("helm"), tool("kube-controller-manager")) else { return };
+    let Some(cluster) = Cluster::start().await else { return };
+    let flags = "--kubeconfig=kubeconfig --controllers=serviceaccount-token --service-account-private-key-file=key
+                 --leader-elect=false --secure-port=0";
+    let _manager = run(&manager, cluster.dir.path(), flags);
+    let helm = |arguments: &str| try_helm(&program, &cluster, arguments);
+    let secret = || async {
+        let secret = get(&cluster, &format!("{CORE}/secrets/metrolith-cluster-secret")).await?;
+        secret["data"]["token"].as_str().map(str::to_owned)
+    };
+    helm(&format!("install metrolith {RELEASED_CHART}")).unwrap();
+    helm(&format!("upgrade metrolith {CHART} --reuse-values")).unwrap();
+    let first = until("the secret", TIMEOUT, secret).await;
+    helm(&format!("upgrade metrolith {CHART} --reset-values --set replicas=5")).unwrap();
+    assert_eq!(secret().await, Some(first));
+
+    for (name, file, has_logins) in
+        [("tls", "tls_server_config: {cert_file: a, key_file: b}", false), ("users", "basic_auth_users: {a: b}", true)]
+    {
+        let web = json!({"metadata": {"name": name}, "stringData": {"web.yml": file}});
+        send(cluster.request(Method::POST, &format!("{CORE}/secrets")).json(&web)).await;
+        let outcome = helm(&format!("upgrade metrolith {CHART} --set service.type=NodePort,web.secret={name}"));
+        assert_eq!(outcome.map_err(|error| error.contains("has logins")), if has_logins { Ok(()) } else { Err(true) });
+    }
+}
+
+fn try_helm(program: &Path, cluster: &Cluster, arguments: &str) -> Result<(), String> {
+    let (mut command, home) = (Command::new(program), cluster.dir.path());
+    command.env_clear().env("HOME", home).env("KUBECONFIG", home.join("kubeconfig")).current_dir(root());
+    let output = command.args(arguments.split(' ')).output().unwrap();
+    let failure = || format!("helm {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    output.status.success().then_some(()).ok_or_else(failure)
 }
 
 async fn get(cluster: &Cluster, path: &str) -> Option<Value> {

@@ -42,6 +42,40 @@ async fn the_flags_of_prometheus_run_a_node_whose_health_check_needs_no_login() 
     assert!(node.log().contains("--web.console.templates has no effect"), "{}", node.tail());
 }
 
+#[tokio::test]
+async fn in_the_place_of_prometheus_only_its_flags_open_an_api() {
+    let (dir, port, grpc) = (tempfile::tempdir().unwrap(), free_port(), free_port());
+    std::fs::write(dir.path().join("prometheus.yml"), "global: {scrape_interval: 15s}").unwrap();
+    let (url, client) = (format!("http://127.0.0.1:{port}"), reqwest::Client::builder().no_proxy().build().unwrap());
+    let all = "--web.enable-remote-write-receiver --web.enable-otlp-receiver --web.enable-lifecycle --enable-rule-api";
+    for flags in ["", all] {
+        let mut command = Command::new(BINARY);
+        command.args(["--config.file=prometheus.yml", "--shards=1", &format!("--web.listen-address=127.0.0.1:{port}")]);
+        command.arg("--data-dir=node").args(flags.split_whitespace()).current_dir(dir.path());
+        command.env("METROLITH_DEFAULT_GRPC", format!("0.0.0.0:{grpc}"));
+        let mut node = Program::start("metrolith", dir.path(), command);
+        node.ready(&format!("{url}/-/ready"), Duration::from_secs(120)).await;
+        for (path, refusal) in [
+            ("/api/v1/write", 404),
+            ("/api/v1/import/prometheus", 404),
+            ("/api/v2/write", 404),
+            ("/metrics/job/batch", 404),
+            ("/api/v1/otlp/v1/metrics", 404),
+            ("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export", 404),
+            ("/prometheus/config/v1/rules/any", 403),
+            ("/api/v1/backfills", 403),
+            ("/-/reload", 403),
+        ] {
+            let reply = client.post(format!("{url}{path}")).send().await.unwrap();
+            let (status, text) = (reply.status().as_u16(), reply.text().await.unwrap());
+            assert_eq!(status == refusal && text.contains("(setting enable_"), flags.is_empty(), "{path}: {text}");
+        }
+        let settings = client.get(format!("{url}/api/v1/status/flags")).send().await.unwrap();
+        let settings: serde_json::Value = settings.json().await.unwrap();
+        assert_eq!(settings["data"]["grpc"], format!("127.0.0.1:{grpc}"), "the node port takes samples too");
+    }
+}
+
 /// Writes a block of Prometheus with one sample.
 fn write_block(tsdb: &Path, labels: &[(&str, &str)], t: i64, value: f64) {
     write_samples(tsdb, labels, &[t], value);

@@ -25,7 +25,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 type Target = BTreeMap<String, String>;
 
 /// Runs a program in `dir`, without the environment's proxies and settings.
-fn run(program: &Path, dir: &Path, flags: &str) -> Program {
+pub(crate) fn run(program: &Path, dir: &Path, flags: &str) -> Program {
     let mut command = Command::new(program);
     command.args(flags.split_whitespace()).current_dir(dir).env_clear();
     Program::start(program.file_name().unwrap().to_str().unwrap(), dir, command)

@@ -47,7 +47,7 @@ def image_as_prometheus(guest: Machine) -> None:
     for volume, advice in (("", "mount a volume"), ("-v /srv/tsdb:/prometheus", "run as user 65534")):
         status, output = guest.run(f"{RUN} --rm {volume} {AS_PROMETHEUS} {CONFIG_FLAG} --storage.tsdb.path=/prometheus")
         check(f"the node refuses to start, and says: {advice}", (bool(status) and advice in output) or output)
-    outlive_container(guest, f"-v new:/prometheus {AS_PROMETHEUS}", first_flags=CONFIG_FLAG)
+    outlive_container(guest, f"-v new:/prometheus {AS_PROMETHEUS}", first_flags=f"{CONFIG_FLAG} --web.enable-remote-write-receiver")
 
 
 def memory(guest: Machine) -> None:

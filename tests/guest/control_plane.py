@@ -57,7 +57,8 @@ class ControlPlane:
             --service-account-key-file=cert --service-account-signing-key-file=key""",
         )
         wait("the API server answers", self.is_up)
-        self.spawn("kubernetes", f"kube-controller-manager {CLIENT_FLAGS} --root-ca-file=cert {manager_flags}")
+        tokens = "--root-ca-file=cert --service-account-private-key-file=key"
+        self.spawn("kubernetes", f"kube-controller-manager {CLIENT_FLAGS} {tokens} {manager_flags}")
 
     def write_credentials(self) -> None:
         request = """openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=kubernetes

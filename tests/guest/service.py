@@ -17,7 +17,9 @@ def show(guest: Machine, key: str, unit: str = "metrolith") -> str:
 
 
 def install(guest: Machine, name: str = "new") -> None:
+    """The tests reach the node from outside the guest."""
     guest.sh(f"dpkg -i /media/{name}.deb; echo 'enable_admin_api: true' >>{SETTINGS}")
+    guest.sh(f"sed -i 's/^http: .*/http: 0.0.0.0:9009/' {SETTINGS}")
 
 
 def purge(guest: Machine) -> None:
@@ -74,7 +76,7 @@ def upgrade(guest: Machine) -> None:
     guest.node.store("flushed")
     wait("it flushes", guest.node.flush)
     guest.node.store("recent")
-    guest.sh("dpkg -i /media/new.deb")
+    guest.sh("dpkg --force-confold -i /media/new.deb")
     check("the upgrade starts the new binary", guest.holds(f"test /proc/{show(guest, 'MainPID')}/exe -ef /usr/bin/metrolith"))
     check("it keeps the settings", guest.holds(f"grep '^enable_admin_api: true' {SETTINGS}"))
     check("the service stays enabled", show(guest, "UnitFileState"), "enabled")

@@ -7,13 +7,13 @@
 
 import { Fragment, h, useEffect, useRef } from '../vendor/libs.js';
 import { call, session, useLoad } from '../core/api.js';
-import { formatCount, shellQuote } from '../core/format.js';
+import { formatCount } from '../core/format.js';
 import { minute, param } from '../core/state.js';
 import { Restricted } from '../parts/actions.js';
 import { loaded, Sign, Snippet, When } from '../parts/content.js';
 import { classes } from '../parts/controls.js';
 import { Card } from '../parts/figures.js';
-import { nodesOf, remarks, tolerance } from './health.js';
+import { growthCommands, nodesOf, remarks, tolerance } from './health.js';
 import { NodeDetails, NodeTable } from './nodes.js';
 import { GroupDetails, Moves, ShardGrid } from './shards.js';
 
@@ -47,18 +47,19 @@ function Findings({ cluster, isOutdated }) {
   ];
 }
 
-/** @param {{node: import('./health.js').Node}} props */
-function Growth({ node }) {
+/** @param {{cluster: Cluster}} props */
+function Growth({ cluster }) {
   /** @type {import('../core/api.js').Load<Record<string, string>>} */
   const flags = useLoad((signal) => call('status/flags', {}, { signal }), []);
   if (!flags.data && !flags.error) return null;
-  const file = flags.data?.['config.file'];
-  const command = (/** @type {number} */ number) => `metrolith serve --data-dir n${number} --node-name n${number} `
-    + `--http 127.0.0.1:${9008 + number} --grpc 127.0.0.1:${9094 + number} --join ${shellQuote(node.grpc)}`
-    + (file ? ` --config ${shellQuote(file)}` : '');
+  const { secret, commands } = growthCommands(cluster, flags.data ?? {});
   return h(Card, { title: 'Add two nodes', remark: 'With three nodes, any one may fail' },
     h('div', { class: 'stack growth' },
-      h(Snippet, { text: command(2) }), h(Snippet, { text: command(3) }),
+      secret && h(Fragment, null,
+        h('p', null, 'This node has logins, so only nodes that share a secret with it can join. Create one:'),
+        h(Snippet, { text: secret.create }),
+        h('p', null, 'Restart this node with ', h('code', null, secret.flag), ', and then start the others:')),
+      commands.map((text) => h(Snippet, { text })),
       h('p', { class: 'muted' }, 'These commands start them on the same machine. Add any other flags and '
         + 'variables that this node has. On other machines, give each node the same files, addresses that the others '
         + 'can reach, and a bucket that all of them share.')));
@@ -95,7 +96,7 @@ function Status() {
           h(Card, { title: 'Nodes', remark }, h(NodeTable, { cluster, compact: Boolean(node || shard) })),
           h(Moves, { cluster }),
           h(ShardGrid, { cluster }),
-          nodes.length === 1 && h(Growth, { node: nodes[0] })),
+          nodes.length === 1 && h(Growth, { cluster })),
         node && h(NodeDetails, { cluster, name: node, onChange: load.reload }),
         !node && shard && h(GroupDetails, { cluster, name: shard })));
   });

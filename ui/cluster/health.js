@@ -1,12 +1,12 @@
 /**
- * Counts the replicas of a cluster: how many nodes may fail, and what draining or removing a node would do.
+ * Counts the replicas of a cluster: how many nodes may fail, and what adding, draining or removing a node takes.
  *
  * *Invariants:* pure; counts rest on the replicas that vote now, not on those that are planned; a failure is called
  * harmless only if every group has a leader and would keep a majority.
  * *Not here:* the node's findings, and its own checks of a change, which have the last word.
  */
 
-import { formatCount } from '../core/format.js';
+import { formatCount, shellQuote } from '../core/format.js';
 
 /**
  * @typedef {Record<'uptimeSeconds' | 'cores' | 'load1' | 'memoryBytes' | 'memoryLimitBytes' | 'headBytes'
@@ -22,7 +22,8 @@ import { formatCount } from '../core/format.js';
  *   secondsLeft: number | null}} Move
  * @typedef {{bucket: string | null, epoch: number, shards: number, replication: number, protocolLevel: number,
  *   epochs: {epoch: number, shards: number}[], unavailable: string | null, seenFrom: number | null, nodes: Node[],
- *   groups: Group[], moves: Move[], findings?: Finding[]}} Cluster
+ *   groups: Group[], moves: Move[], findings?: Finding[],
+ *   nodeAuthentication?: 'none' | 'secret' | 'tls' | 'closed'}} Cluster
  * @typedef {{severity: 'critical' | 'warning', node: string | null, summary: string, action: string,
  *   alert: string}} Finding
  */
@@ -151,4 +152,35 @@ export function allowedActions(cluster, node) {
     force: votes && !node.answers && canTakeOver && isAvailable,
   };
   return /** @type {Action[]} */ (Object.keys(allowed)).filter((action) => allowed[action]);
+}
+
+/** The flags that decide who may do what, with the values that need no mention. */
+const INHERITED = {
+  'web-config-file': '', 'cluster-secret-file': '', 'grpc-tls-cert-file': '', 'grpc-tls-key-file': '',
+  'grpc-tls-ca-file': '', 'grpc-tls-server-name': '', 'enable-push-api': 'true', 'enable-otlp-api': 'true',
+  'enable-rule-api': 'true', 'enable-reload-api': 'true',
+};
+const NEW_SECRET = {
+  create: '(umask 077; set -C; openssl rand -hex 32 >"$HOME/metrolith-secret")',
+  flag: '--cluster-secret-file "$HOME/metrolith-secret"',
+};
+
+/**
+ * The commands that add two nodes to a single one, and let no client do more than there. `secret` is set if
+ * the first node needs one before others can join.
+ * @param {Cluster} cluster @param {Record<string, string>} flags those of the first node
+ */
+export function growthCommands({ nodes: [first], nodeAuthentication }, flags) {
+  const secret = nodeAuthentication === 'closed' ? NEW_SECRET : undefined;
+  const shared = [
+    `--join ${shellQuote(first.grpc)}`,
+    flags['config.file'] && `--config ${shellQuote(flags['config.file'])}`,
+    ...Object.entries(INHERITED).map(([name, usual]) =>
+      (flags[name] ?? usual) !== usual && `--${name}=${shellQuote(flags[name])}`),
+    secret?.flag,
+  ].filter(Boolean).join(' ');
+  const commands = [2, 3, 4].filter((number) => `n${number}` !== first.name).slice(0, 2).map((number) =>
+    `metrolith serve --data-dir n${number} --node-name n${number} `
+    + `--http 127.0.0.1:${9008 + number} --grpc 127.0.0.1:${9094 + number} ${shared}`);
+  return { secret, commands };
 }

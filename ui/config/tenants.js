@@ -104,7 +104,7 @@ function TenantDetails({ name, onChange }) {
     h(Limits, { tenant, onChange: () => { load.reload(); onChange(); } }),
     h(Section, { title: 'Example for the configuration file' },
       h('p', { class: 'muted' },
-        'Edit this in the configuration file of every node, then send each a POST to /-/reload. ',
+        'Edit this in the configuration file of every node, then send each SIGHUP. ',
         'A value from the API wins over the file.'),
       h(Snippet, { text: overrides(tenant) })),
   ]));

@@ -26,6 +26,7 @@ import { parseDuration } from './time.js';
  * @property {string} [signOutUrl]
  * @property {boolean} allTenants
  * @property {boolean} adminApi
+ * @property {boolean} [fixedRules] the rule API is off
  * @property {boolean} [drill]
  * @property {boolean} alertmanager the built-in one is on
  * @property {boolean} [tenantFederation]
@@ -86,6 +87,7 @@ export function maySee(scope) {
 }
 
 export function mayEditRules() {
+  if (session.value?.fixedRules) return false;
   return maySee('tenant') && Boolean(session.value?.roles.includes('write')) && !session.value?.writeSelectors;
 }
 

@@ -41,6 +41,10 @@ config:
   log:
     format: json
 
+# Secret whose key `token` has the nodes' shared secret (deploy/README.md#the-cluster-secret). Empty means that the
+# chart creates one, unless the nodes use TLS.
+clusterSecret: ""
+
 # Secret with tls.crt, tls.key and ca.crt for TLS between nodes, as issued by cert-manager for `tlsServerName`. Pods
 # with and without TLS cannot communicate, so scale a running cluster to 0 replicas before switching.
 tlsSecret: ""
@@ -76,12 +80,15 @@ operator:
   enabled: false
 
 web:
-  # Secret with web.yml (docs/security.md) and the certificates that it names. If web.yml has users or tokens, give
-  # each an entry under `access`, and set `require_access: true`.
+  # Secret with web.yml (docs/security.md) and the certificates that it names. Each user and token needs an entry
+  # under `access`.
   secret: ""
   # Set this if web.yml turns on TLS, so that the probes use HTTPS. It needs `secret`, or your own
   # `config.web_config_file`.
   https: false
+  # Without logins, the chart refuses an ingress, a NodePort and a LoadBalancer. Set this if a gateway in front of
+  # them authenticates every request.
+  gatewayAuthenticates: false
 
 storage:
   size: 50Gi
@@ -127,11 +134,12 @@ backup:
     requests: {cpu: 100m, memory: 512Mi}
 
 service:
-  # Empty means ClusterIP.
+  # Empty means ClusterIP. NodePort and LoadBalancer need `web.secret` or `web.gatewayAuthenticates`.
   type: ""
   annotations: {}
 
-# Routes the hosts to the service, below the path of `config.external_url`. It exposes every route: set `web.secret`.
+# Routes the hosts to the service, below the path of `config.external_url`. It needs `web.secret` or
+# `web.gatewayAuthenticates`.
 ingress:
   enabled: false
   className: ""

@@ -144,9 +144,6 @@ pub(super) fn check(config: &Config, flags: &Flags) -> Result<Vec<String>, Error
     if flags.config_file.is_some() && !config.limits.has_retention() {
         warnings.push("samples never expire, where Prometheus keeps 15 days: see --storage.tsdb.retention.time".into());
     }
-    if flags.config_file.is_some() && !config.http.ip().is_loopback() && config.web_config_file.is_empty() {
-        warnings.push("unlike Prometheus, Metrolith accepts writes from every client: see --web.config.file".into());
-    }
     Ok(warnings)
 }
 

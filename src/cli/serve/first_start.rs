@@ -24,6 +24,9 @@ pub(super) struct FirstStart {
     is_founder: bool,
     /// Known only of a local bucket.
     had_empty_bucket: bool,
+    /// It has never taken a push that its flags did not allow. Releases up to 0.3.0 took all.
+    #[serde(default)]
+    pub began_closed: bool,
 }
 
 impl FirstStart {
@@ -34,7 +37,7 @@ impl FirstStart {
         }
         if is_new(config) {
             let had_empty_bucket = directory_of(&config.bucket).is_some_and(|dir| !dir.join(OWNER).exists());
-            return Ok(Some(Self { is_founder: is_alone(config), had_empty_bucket }));
+            return Ok(Some(Self { is_founder: is_alone(config), had_empty_bucket, began_closed: flags.is_in_place }));
         }
         let file = Self::file(config);
         file.read().with_context(|| format!("read {}: repair or delete it", file.path().display()))

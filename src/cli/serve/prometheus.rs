@@ -17,6 +17,8 @@ use crate::config::{Config, Feature};
 enum Meaning {
     /// The value is that of this setting.
     Setting(&'static str),
+    /// Turns this setting on or off.
+    Switch(&'static str, bool),
     /// The value, or nothing for a switch, goes to a function.
     Read(fn(&mut Flags, &str) -> Result<(), String>),
     /// Metrolith always does this.
@@ -25,7 +27,7 @@ enum Meaning {
     Ignored(&'static str),
     Refused(&'static str),
 }
-use Meaning::{Always, Ignored, Read, Refused, Setting};
+use Meaning::{Always, Ignored, Read, Refused, Setting, Switch};
 
 const NO_CONSOLES: Meaning = Ignored("Metrolith has its own web UI, and no consoles");
 const NO_TSDB: Meaning = Ignored("Metrolith has another storage engine");
@@ -51,8 +53,8 @@ const OPTIONS: &[(&str, Meaning)] = &[
     ("log.format", Setting("log.format")),
     ("storage.tsdb.retention.size", Read(Flags::retention_size)),
     ("web.remote-write-receiver.accepted-protobuf-messages", Ignored("Metrolith accepts both versions")),
-    ("web.cors.origin", Ignored("pages of every origin may read, so require a login in --web.config.file")),
-    ("config.auto-reload-interval", Ignored("reload with SIGHUP or POST /-/reload")),
+    ("web.cors.origin", Setting("cors_origin")),
+    ("config.auto-reload-interval", Ignored("reload with SIGHUP")),
     ("web.console.libraries", NO_CONSOLES),
     ("web.console.templates", NO_CONSOLES),
     ("web.local-assets", NO_CONSOLES),
@@ -89,13 +91,13 @@ const OPTIONS: &[(&str, Meaning)] = &[
 /// The flags without a value, and what the form `--no-NAME` means.
 const SWITCHES: &[(&str, Meaning, Meaning)] = &[
     ("web.enable-admin-api", Read(|flags, _| flags.set("enable_admin_api", "true")), Always),
-    ("web.enable-lifecycle", Always, Ignored("POST /-/reload is always served")),
-    ("web.enable-remote-write-receiver", Always, Ignored("only --web.config.file restricts writes")),
-    ("web.enable-otlp-receiver", Always, Ignored("only --web.config.file restricts writes")),
+    ("web.enable-lifecycle", Switch("enable_reload_api", true), Switch("enable_reload_api", false)),
+    ("web.enable-remote-write-receiver", Switch("enable_push_api", true), Switch("enable_push_api", false)),
+    ("web.enable-otlp-receiver", Switch("enable_otlp_api", true), Switch("enable_otlp_api", false)),
     ("agent", Refused(NO_AGENT), Always),
     ("auto-gomaxprocs", Always, UNUSED),
     ("auto-gomemlimit", Always, UNUSED),
-    ("config.auto-reload", Ignored("reload with SIGHUP or POST /-/reload"), Always),
+    ("config.auto-reload", Ignored("reload with SIGHUP"), Always),
     ("storage.tsdb.no-lockfile", NO_TSDB, Always),
     ("storage.tsdb.wal-compression", NO_TSDB, NO_TSDB),
     ("storage.tsdb.allow-overlapping-blocks", NO_TSDB, NO_TSDB),
@@ -105,23 +107,23 @@ const SWITCHES: &[(&str, Meaning, Meaning)] = &[
 ];
 
 /// The features outside PromQL for which Metrolith needs no flag.
-const FEATURES_ALWAYS_ON: [&str; 10] = [
+const FEATURES_ALWAYS_ON: [&str; 8] = [
     "auto-gomaxprocs",
     "auto-gomemlimit",
     "exemplar-storage",
     "expand-external-labels",
     "new-service-discovery-manager",
     "otlp-deltatocumulative",
-    "otlp-write-receiver",
     "promql-at-modifier",
     "promql-negative-offset",
-    "remote-write-receiver",
 ];
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Flags {
     /// Whether the command line is one of Prometheus.
     pub are_given: bool,
+    /// Whether the node runs in Prometheus' place, and does not just borrow a flag.
+    pub is_in_place: bool,
     pub config_file: Option<PathBuf>,
     pub tsdb_path: Option<PathBuf>,
     pub has_native_histograms: bool,
@@ -168,6 +170,7 @@ impl Flags {
                 flags.are_given = true;
                 let outcome = match meaning {
                     Setting(key) => flags.set(key, value),
+                    Switch(key, is_on) => flags.switch(key, is_on),
                     Read(read) => read(&mut flags, value),
                     Always => Ok(()),
                     Ignored(advice) => flags.ignore(&format!("--{name}"), advice),
@@ -195,6 +198,13 @@ impl Flags {
         Config::default().set(key, text)?;
         self.settings.push((key.to_owned(), text.to_owned()));
         Ok(())
+    }
+
+    /// A switch and a feature of Prometheus 2 may say the same.
+    fn switch(&mut self, key: &str, is_on: bool) -> Result<(), String> {
+        let text = is_on.to_string();
+        self.settings.retain(|(other, value)| other != key || *value != text);
+        self.set(key, &text)
     }
 
     fn ignore(&mut self, flag: &str, advice: &str) -> Result<(), String> {
@@ -232,6 +242,14 @@ impl Flags {
                     continue;
                 }
                 "agent" => return Err(NO_AGENT.into()),
+                "remote-write-receiver" => {
+                    self.switch("enable_push_api", true)?;
+                    continue;
+                }
+                "otlp-write-receiver" => {
+                    self.switch("enable_otlp_api", true)?;
+                    continue;
+                }
                 "native-histograms" => {
                     self.has_native_histograms = true;
                     continue;
@@ -244,7 +262,7 @@ impl Flags {
                     continue;
                 }
                 "extra-scrape-metrics" => "set global.extra_scrape_metrics",
-                "auto-reload-config" => "reload with SIGHUP or POST /-/reload",
+                "auto-reload-config" => "reload with SIGHUP",
                 _ => "remove it",
             };
             self.ignore(&format!("--enable-feature={name}"), advice)?;
@@ -270,7 +288,12 @@ mod tests {
             ("--web.listen-address=localhost:9090", "http", "127.0.0.1:9090"),
             ("--storage.tsdb.retention.time=1y", "limits.retention", "1y"),
             ("--storage.tsdb.retention.size=2GB", "limits.retention_size", "2147483648"),
-            ("--web.enable-lifecycle --web.enable-admin-api", "enable_admin_api", "true"),
+            ("--web.enable-admin-api", "enable_admin_api", "true"),
+            ("--web.enable-lifecycle", "enable_reload_api", "true"),
+            ("--web.enable-remote-write-receiver --enable-feature=remote-write-receiver", "enable_push_api", "true"),
+            ("--no-web.enable-remote-write-receiver", "enable_push_api", "false"),
+            ("--enable-feature=otlp-write-receiver", "enable_otlp_api", "true"),
+            ("--web.cors.origin=https://a", "cors_origin", "https://a"),
             ("--enable-feature=st-storage", "scrape_start_timestamps", "true"),
             ("--web.route-prefix=/prom", "route_prefix", "/prom"),
             ("--web.external-url=/prom/", "external_url", "/prom/"),
@@ -311,13 +334,16 @@ mod tests {
     fn every_counterpart_is_a_setting() {
         let keys = Vec::from_iter(crate::config::docs::flags().into_iter().map(|(key, ..)| key));
         for (name, meaning, _) in all() {
-            assert!(!matches!(meaning, Setting(key) if !keys.iter().any(|known| known == key)), "{name}");
+            assert!(
+                !matches!(meaning, Setting(key) | Switch(key, _) if !keys.iter().any(|known| known == key)),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn a_flag_without_effect_warns() {
-        for line in ["--web.console.templates=a", "--no-web.enable-remote-write-receiver", "--enable-feature=old-ui"] {
+        for line in ["--web.console.templates=a", "--config.auto-reload", "--enable-feature=old-ui"] {
             let Flags { settings, warnings, .. } = read(line).unwrap();
             assert!(settings.is_empty() && warnings.len() == 1, "{warnings:?}");
             assert!(warnings[0].starts_with(line.trim_end_matches("=a")), "{warnings:?}");
@@ -332,6 +358,7 @@ mod tests {
             ("--storage.tsdb.retention=1d --storage.tsdb.retention.time=9d", "--storage.tsdb.retention: limits."),
             ("--enable-feature=promql-per-step-stat", "--enable-feature: unknown feature"),
             ("--web.listen-address=9090", "--web.listen-address: expected an address"),
+            ("--web.enable-lifecycle --no-web.enable-lifecycle", "--no-web.enable-lifecycle: enable_reload_api takes"),
             ("--agent", "--agent: Metrolith always stores"),
         ] {
             let error = read(line).unwrap_err();

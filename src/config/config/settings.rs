@@ -55,9 +55,12 @@ section! {
         tenant_header: String = String::new();
         /// URL at which browsers reach this node when a proxy rewrites the host, for example
         /// `https://metrics.example.com/`. Alerts link to it, or, if it is empty, to the node that evaluated their
-        /// rule. Its path serves all routes too. Web pages of other origins may read, but get 403 for changes.
-        /// A path alone, such as `/prom/`, is taken below this node's address.
+        /// rule. Its path serves all routes too. A node on loopback without logins needs it to serve browsers under
+        /// a host name. A path alone, such as `/prom/`, is taken below this node's address.
         external_url: String = String::new();
+        /// Regular expression for the origins whose web pages may read the API, such as `https://karma.example.org`.
+        /// Empty means none. They never may change anything. In Prometheus' place, the default is `.*`, as there.
+        cors_origin: String = String::new();
         /// A path below which all routes are served too, such as `/prom`.
         route_prefix: String = String::new();
         /// Listen address of the gRPC server for traffic between nodes.
@@ -111,6 +114,16 @@ section! {
         /// Whether to serve the admin API (`/api/v1/admin/…`): flushes, compaction, draining and removing nodes, and
         /// the queries of all tenants.
         enable_admin_api: bool = false;
+        /// Whether to accept remote write, Influx lines, pushed groups and `/api/v1/import`. In Prometheus' place, the
+        /// default is `false`.
+        enable_push_api: bool = true;
+        /// Whether to accept OTLP. In Prometheus' place, the default is `false`.
+        enable_otlp_api: bool = true;
+        /// Whether clients and the web UI may change rules and start backfills. In Prometheus' place, the default is
+        /// `false`.
+        enable_rule_api: bool = true;
+        /// Whether to serve `POST /-/reload`. SIGHUP always works. In Prometheus' place, the default is `false`.
+        enable_reload_api: bool = true;
         /// Whether a new node without `join` imports the data that it finds in Prometheus' `--storage.tsdb.path`.
         import_prometheus: bool = true;
         /// Tenant of the scrape jobs that name none. Empty means `anonymous`.

@@ -2,6 +2,7 @@
 
 use super::{Config, Error, GrpcTls, check_bounds, settings};
 use crate::model::TenantId;
+use crate::model::regexp::Pattern;
 
 impl Config {
     /// Checks all ranges and the constraints between settings.
@@ -31,6 +32,9 @@ impl Config {
         if !self.external_url.is_empty() && !is_path && !settings::is_http_url(&self.external_url) {
             let message = format!("expected a URL such as https://metrics.example.com/, got {:?}", self.external_url);
             return invalid("external_url", &message);
+        }
+        if let Err(e) = Pattern::new(&self.cors_origin) {
+            return invalid("cors_origin", &format!("expected a regular expression, such as .* for all origins: {e}"));
         }
         if !self.tenant_header.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c)) {
             return invalid("tenant_header", &format!("expected a header name, got {:?}", self.tenant_header));

@@ -20,7 +20,7 @@ const CONFIG: &str = "/mimir/api/v1/alerts";
 async fn start(dir: &Path, config: &str, settings: &[(&str, &str)]) -> TestNode {
     let file = dir.join("alertmanager.yml");
     std::fs::write(&file, config).unwrap();
-    let own = [("alertmanager.config_file", file.to_str().unwrap()), ("shards", "1")];
+    let own = [("alertmanager.config_file", file.to_str().unwrap()), ("shards", "1"), ("cors_origin", ".*")];
     let mut config = Config::load(None, &|_| None, &TestNode::flags(dir, &[&own, settings].concat())).unwrap().config;
     config.external_labels.insert("site".into(), "eu".into());
     let node = TestNode::start_from(config).await.unwrap();

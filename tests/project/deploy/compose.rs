@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::*;
 
 /// The allowed keys of a service; compose would reject a misspelt one.
-const KEYS: [&str; 18] = [
+const KEYS: [&str; 20] = [
     "image",
     "build",
     "command",
@@ -20,6 +20,8 @@ const KEYS: [&str; 18] = [
     "ulimits",
     "networks",
     "hostname",
+    "user",
+    "working_dir",
     "volumes",
     "ports",
     "healthcheck",
@@ -108,6 +110,8 @@ fn three_nodes_form_one_cluster_with_separate_volumes() {
         let file = &arguments[arguments.iter().position(|a| a == "--config").unwrap() + 1];
         assert!(mounts(node).contains(&("./metrolith.yaml".to_owned(), file.clone())));
         let data = mounts(node).into_iter().find(|(_, target)| target == DATA).unwrap().0;
+        let secret = mounts(node).into_iter().find(|(source, _)| source == "cluster-secret").unwrap().1;
+        assert_eq!(string(node, "/environment/METROLITH_CLUSTER_SECRET_FILE"), format!("{secret}/secret"));
         assert!(volumes.insert(data), "{name} shares its volume");
         assert_eq!(string(node, "/image"), concat!("metrolith:", env!("CARGO_PKG_VERSION")));
         let (dir, dockerfile) = (string(node, "/build/context"), string(node, "/build/dockerfile"));

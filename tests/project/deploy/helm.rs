@@ -162,6 +162,41 @@ fn https_needs_a_web_configuration() {
 }
 
 #[test]
+fn nothing_leaves_the_cluster_unless_somebody_authenticates() {
+    let chart = path("helm/metrolith");
+    for door in ["ingress.enabled=true,ingress.hosts={a}", "service.type=NodePort", "service.type=LoadBalancer"] {
+        let Some(open) = helm(&["template", chart.to_str().unwrap(), "--set", door]) else { return };
+        assert!(String::from_utf8_lossy(&open.stderr).contains("web.gatewayAuthenticates=true"), "{door}");
+        for guard in ["web.secret=web", "config.web_config_file=/own.yml", "web.gatewayAuthenticates=true"] {
+            objects(&["--set", door, "--set", guard]).unwrap();
+        }
+    }
+    objects(&["--set", "service.type=ClusterIP"]).unwrap();
+}
+
+#[test]
+fn all_pods_get_the_cluster_secret_and_every_rendering_is_the_same() {
+    for (values, expected, is_created) in [
+        ("replicas=1", Some("metrolith-cluster-secret"), true),
+        ("clusterSecret=own", Some("own"), false),
+        ("tlsSecret=certs", None, false),
+    ] {
+        let render = || objects(&["--set", values, "--set", "queriers.replicas=1"]);
+        let Some(release) = render() else { return };
+        assert_eq!(render().unwrap(), release);
+        assert_eq!(release.keys().any(|(kind, _)| kind == "Secret"), is_created, "{values}");
+        for (kind, name) in [("StatefulSet", "metrolith"), ("Deployment", "metrolith-querier")] {
+            let pod = at(&release[&(kind.to_owned(), name.to_owned())], "/spec/template/spec");
+            let named = |pointer, name| list(pod, pointer).iter().find(|item| item["name"] == name);
+            assert_eq!(named("/volumes", "cluster").map(|volume| string(volume, "/secret/secretName")), expected);
+            let file = named("/containers/0/env", "METROLITH_CLUSTER_SECRET_FILE").map(|env| string(env, "/value"));
+            let mount = named("/containers/0/volumeMounts", "cluster").map(|mount| string(mount, "/mountPath"));
+            assert_eq!(file, mount.map(|dir| format!("{dir}/token")).as_deref());
+        }
+    }
+}
+
+#[test]
 fn a_copy_of_the_released_values_keeps_the_admin_api() {
     let released = support::root().join("tests/golden/chart_1.tgz");
     let Some(values) = helm(&["show", "values", released.to_str().unwrap()]) else { return };
@@ -234,7 +269,7 @@ fn scraping_adds_a_job_and_the_rights_to_discover() {
         objects(&["--set", "scraping.enabled=true,scraping.namespaces={shop},serviceAccountName=own"]).unwrap();
     let kinds = narrow.keys().map(|(kind, _)| kind.as_str());
     let rights: Vec<_> = kinds.filter(|kind| kind.contains("Role") || kind.contains("Account")).collect();
-    assert_eq!(rights, ["Role", "RoleBinding"]);
+    assert_eq!(rights, ["Role", "RoleBinding", "ServiceAccount"], "the account is that of the cluster secret");
 }
 
 #[test]

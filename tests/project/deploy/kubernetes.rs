@@ -12,7 +12,9 @@ use super::*;
 const SHUTDOWN_SECONDS: u64 = 30;
 
 /// The kinds in use, with their API versions and required fields.
-const KINDS: [(&str, &str, &[&str]); 6] = [
+const KINDS: [(&str, &str, &[&str]); 8] = [
+    ("ServiceAccount", "v1", &[]),
+    ("Secret", "v1", &["/type"]),
     ("Service", "v1", &["/spec/selector", "/spec/ports"]),
     (
         "StatefulSet",
@@ -72,7 +74,7 @@ fn container(stateful_set: &Value) -> &Value {
 fn pod(stateful_set: &Value, number: u64, zone: &str) -> Config {
     let name = format!("{}-{number}", string(stateful_set, "/metadata/name"));
     let mut env = BTreeMap::new();
-    for variable in list(container(stateful_set), "/env") {
+    for variable in list(container(stateful_set), "/env").iter().filter(|variable| variable["value"].is_null()) {
         let value = match string(variable, "/valueFrom/fieldRef/fieldPath") {
             "metadata.name" => name.as_str(),
             "metadata.labels['topology.kubernetes.io/zone']" => zone,
@@ -115,7 +117,7 @@ fn every_selector_selects_the_pods() {
         let selector = match kind.as_str() {
             "Service" => "/spec/selector",
             "NetworkPolicy" => "/spec/podSelector/matchLabels",
-            "ValidatingAdmissionPolicy" => continue,
+            "ValidatingAdmissionPolicy" | "ServiceAccount" | "Secret" => continue,
             "ValidatingAdmissionPolicyBinding" => "/spec/matchResources/objectSelector/matchLabels",
             _ => "/spec/selector/matchLabels",
         };

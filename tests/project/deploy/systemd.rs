@@ -36,7 +36,7 @@ fn flags_in_the_environment_file_work_without_a_configuration_file() {
 #[test]
 fn the_single_node_and_cluster_configurations_are_valid() {
     let single = node_config("systemd/metrolith.yaml");
-    assert!(single.join.is_empty() && single.http.ip().is_unspecified());
+    assert!(single.join.is_empty() && single.http.ip().is_loopback());
     assert_eq!((single.data_dir.to_str(), single.bucket), (Some(DATA), format!("file://{DATA}/bucket")));
 
     let first = node_config("systemd/cluster.yaml");
@@ -47,6 +47,36 @@ fn the_single_node_and_cluster_configurations_are_valid() {
         .collect();
     assert_eq!(first.grpc_advertise, nodes[0].grpc_advertise, "the file is that of the first node");
     assert_one_cluster(&nodes);
+}
+
+#[test]
+fn an_upgrade_of_the_package_keeps_only_the_address_of_a_node_in_use() {
+    let released = "# The settings of 0.3.0.\nhttp: 0.0.0.0:9009\n\n#bucket: s3://metrics/metrolith\n";
+    let with_logins = format!("{released}web_config_file: /etc/metrolith/web.yml\n");
+    for (old, has_run, stays_open) in [(released, true, true), (released, false, false), (&with_logins, true, false)] {
+        let root = tempfile::tempdir().unwrap();
+        let [settings, data, programs] = ["etc/metrolith", "var/lib/metrolith", "bin"].map(|dir| root.path().join(dir));
+        for dir in [&settings, &data, &programs] {
+            std::fs::create_dir_all(dir).unwrap();
+        }
+        // The user exists.
+        std::os::unix::fs::symlink("/bin/true", programs.join("getent")).unwrap();
+        let run = |script: &str, action: &str| {
+            let mut command = Command::new("/bin/sh");
+            command.arg(path(script)).args([action, "0.3.0"]).env("DPKG_ROOT", root.path());
+            let output = command.env("PATH", format!("{}:/usr/bin:/bin", programs.display())).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        };
+        let file = settings.join("metrolith.yaml");
+        std::fs::write(&file, old).unwrap();
+        std::fs::write(data.join(if has_run { "node.json" } else { "other" }), "").unwrap();
+        run("debian/preinst", "upgrade");
+        std::fs::write(&file, text("systemd/metrolith.yaml")).unwrap();
+        run("debian/postinst", "configure");
+        let config = Config::load(Some(&file), &|_| None, &[]).unwrap().config;
+        assert_eq!(config.http.ip().is_unspecified(), stays_open, "{old} {has_run}");
+        assert_eq!(settings.read_dir().unwrap().count(), 1);
+    }
 }
 
 #[test]

@@ -29,6 +29,12 @@ const { node, pageTest } = suite(async () => {},
 /** @param {keyof typeof access} name */
 const as = (name) => ({ extraHTTPHeaders: { Authorization: `Bearer ${name}` } });
 
+pageTest('the commands that add nodes begin with a secret', async (page) => {
+  await page.goto('cluster');
+  await page.getByText('openssl rand -hex 32').waitFor();
+  await page.getByText(/--node-name n2 .*--web-config-file=.* --cluster-secret-file /).waitFor();
+}, as('viewer'));
+
 pageTest('a user without the role admin is offered no change', async (page) => {
   await page.goto('cluster');
   await page.getByRole('table', { name: 'Nodes' }).getByRole('link').click();

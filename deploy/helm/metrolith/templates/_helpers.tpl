@@ -20,6 +20,31 @@ matchLabels: {app.kubernetes.io/name: {{ $name }}}
 {{- if or (.Values.serviceAccount).create (.Values.serviceAccount).annotations }}true{{ end -}}
 {{- end }}
 
+{{/* The Secret by which the nodes know each other. Empty if the values give them another way. */}}
+{{- define "metrolith.clusterSecret" -}}
+{{- if .Values.clusterSecret }}{{ .Values.clusterSecret }}
+{{- else if not (or .Values.tlsSecret .Values.config.grpc_tls .Values.config.cluster_secret_file) -}}
+{{ include "metrolith.name" . }}-cluster-secret
+{{- end -}}
+{{- end }}
+
+{{/* Not empty if clients must log in. A web.yml that only turns on TLS is noticed where Helm can read it. */}}
+{{- define "metrolith.hasLogins" -}}
+{{- if .Values.web.secret -}}
+{{- $web := lookup "v1" "Secret" .Release.Namespace .Values.web.secret | dig "data" "web.yml" "" | b64dec | fromYaml -}}
+{{- $others := omit $web "tls_server_config" "http_server_config" "rate_limit" -}}
+{{- if or (not $web) $others ($web.tls_server_config).client_ca_file ($web.tls_server_config).client_ca }}true{{ end -}}
+{{- else if .Values.config.web_config_file }}true{{ end -}}
+{{- end }}
+
+{{/* Fails unless somebody authenticates clients. Takes the root context, and the value that exposes the nodes. */}}
+{{- define "metrolith.refuseOpen" -}}
+{{- $root := first . -}}
+{{- if not (or $root.Values.web.gatewayAuthenticates (include "metrolith.hasLogins" $root)) -}}
+{{- fail (printf "%s would let anybody who reaches it read and write all tenants. Set web.secret to a Secret whose web.yml has logins (deploy/README.md#logins), or web.gatewayAuthenticates=true if a gateway in front authenticates every request" (last .)) -}}
+{{- end -}}
+{{- end }}
+
 {{/*
 The source of enable_admin_api: "values", or "inherited" if it stays on because chart 0.1 turned it on by default.
 The ConfigMap records the answer, so that removing enable_admin_api from the values of any other release turns it off.

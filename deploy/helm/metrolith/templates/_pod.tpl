@@ -8,6 +8,7 @@
 {{- $alertmanager := ternary dict (.Values.alertmanager | default dict) $isQuerier -}}
 {{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9009" -}}
 {{- if .Values.web.https }}{{ $_ := set $annotations "prometheus.io/scheme" "https" }}{{ end -}}
+{{- $clusterSecret := include "metrolith.clusterSecret" . -}}
 {{- $checksum := include "metrolith.checksum" . -}}
 metadata:
   labels: {{- toYaml (merge (dict "app.kubernetes.io/name" $app) (.Values.podLabels | default dict)) | nindent 4 }}
@@ -54,6 +55,10 @@ spec:
         - name: ZONE
           valueFrom:
             fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+        {{- if $clusterSecret }}
+        # A variable, because 0.3.0 refuses the setting in a file.
+        - {name: METROLITH_CLUSTER_SECRET_FILE, value: /etc/metrolith-cluster/token}
+        {{- end }}
         {{- with .Values.extraEnv }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -97,6 +102,9 @@ spec:
       volumeMounts:
         - {name: data, mountPath: /var/lib/metrolith}
         - {name: config, mountPath: /etc/metrolith, readOnly: true}
+        {{- if $clusterSecret }}
+        - {name: cluster, mountPath: /etc/metrolith-cluster, readOnly: true}
+        {{- end }}
         {{- if .Values.tlsSecret }}
         - {name: tls, mountPath: /etc/metrolith-tls, readOnly: true}
         {{- end }}
@@ -118,6 +126,11 @@ spec:
     {{- end }}
     - name: config
       configMap: {name: {{ include "metrolith.name" . }}}
+    {{- with $clusterSecret }}
+    # `items` makes a pod wait until the key is there.
+    - name: cluster
+      secret: {secretName: {{ quote . }}, items: [{key: token, path: token}]}
+    {{- end }}
     {{- with .Values.tlsSecret }}
     - {name: tls, secret: {secretName: {{ . }}}}
     {{- end }}

@@ -1,6 +1,7 @@
 {{- if (.Values.ingress).enabled }}
 {{- $name := include "metrolith.name" . }}
 {{- if not .Values.ingress.hosts }}{{ fail "ingress.hosts must name at least one host" }}{{ end }}
+{{- include "metrolith.refuseOpen" (list . "ingress.enabled") }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:

@@ -1,4 +1,4 @@
-# Without TLS, gRPC is unauthenticated, so only the nodes may reach its port.
+# Only the nodes need to reach the gRPC port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

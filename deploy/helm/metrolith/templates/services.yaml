@@ -1,3 +1,6 @@
+{{- if has (.Values.service).type (list "NodePort" "LoadBalancer") }}
+{{- include "metrolith.refuseOpen" (list . (print "service.type=" .Values.service.type)) }}
+{{- end }}
 # The endpoint for writes and queries. Any node can serve any request.
 apiVersion: v1
 kind: Service

@@ -1,13 +1,15 @@
-//! Cross-origin requests: reads are allowed, as in Prometheus, and changes are rejected.
+//! Cross-origin requests: pages that `cors_origin` names may read, and changes are rejected.
 //!
 //! Browsers send forms and plain text to any host without a preflight request, and name the page in `Origin`. A
 //! mutating request is therefore rejected if its `Origin` matches neither the request's host nor `external_url`.
 //! `X-Forwarded-Host` counts as `Host`: proxies that rewrite `Host` put the original there. A page cannot forge
 //! `X-Forwarded-Host`: it requires a preflight (`OPTIONS`), and [`ALLOWED_HEADERS`] does not list it.
 //!
-//! *Invariants:* CORS headers are sent only if the request has an `Origin`. The response to `OPTIONS` has no body.
+//! *Invariants:* CORS headers are sent only for an `Origin` that may read. The response to `OPTIONS` has no body.
 //!
-//! *Not here:* authentication (`access`, or a proxy).
+//! *Not here:* authentication (`access`, or a proxy), a foreign name for this node (`host_names`).
+
+use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
@@ -17,6 +19,7 @@ use url::Url;
 
 use super::app::App;
 use super::reply::{ApiError, ErrorType};
+use crate::model::regexp::Pattern;
 
 const ALLOWED_METHODS: HeaderValue = HeaderValue::from_static("GET, POST, OPTIONS");
 /// The allowed request headers. They are listed because the wildcard `*` does not cover `Authorization`.
@@ -25,14 +28,33 @@ const ALLOWED_HEADERS: HeaderValue =
 
 const FORWARDED_HOST: &str = "x-forwarded-host";
 
+/// The state of [`cors`].
+#[derive(Clone)]
+pub(super) struct Readers {
+    app: App,
+    origins: Option<Arc<Pattern>>,
+}
+
+impl Readers {
+    pub(super) fn of(app: &App) -> Self {
+        // Loading the configuration has checked the pattern.
+        let text = Some(&app.ingest.config.cors_origin).filter(|text| !text.is_empty());
+        Self { app: Arc::clone(app), origins: text.and_then(|text| Pattern::new(text).ok()).map(Arc::new) }
+    }
+
+    fn admit(&self, origin: &HeaderValue) -> bool {
+        self.origins.as_ref().is_some_and(|origins| origin.to_str().is_ok_and(|origin| origins.matches(origin)))
+    }
+}
+
 /// Middleware for read routes: handles `OPTIONS` and adds CORS headers. `POST` is a read on these routes; other methods
 /// go through [`guard`].
-pub(super) async fn cors(state: State<App>, request: Request, next: Next) -> Response {
-    let origin = request.headers().get(header::ORIGIN).cloned();
+pub(super) async fn cors(State(readers): State<Readers>, request: Request, next: Next) -> Response {
+    let origin = request.headers().get(header::ORIGIN).filter(|origin| readers.admit(origin)).cloned();
     let mut response = match *request.method() {
         Method::OPTIONS => StatusCode::NO_CONTENT.into_response(),
         Method::POST => next.run(request).await,
-        _ => guard(state, request, next).await,
+        _ => guard(State(readers.app), request, next).await,
     };
     if let Some(origin) = origin {
         let headers = response.headers_mut();

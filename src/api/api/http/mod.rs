@@ -25,6 +25,7 @@ mod cors;
 mod form;
 mod gzip;
 mod handler;
+mod host_names;
 mod listing;
 mod openapi;
 mod params;
@@ -38,6 +39,7 @@ mod rules;
 mod server;
 mod startup;
 mod status;
+mod switches;
 mod team;
 mod tenant;
 mod tenant_pattern;
@@ -66,6 +68,7 @@ use self::handler::boxed;
 use self::query::{federate, graph};
 use self::rules::ruler;
 use self::status::{health, session};
+use self::switches::Switch;
 
 use params::MAX_FORM_BYTES;
 
@@ -89,11 +92,12 @@ pub use write::dumps::MAX_CONCURRENT_IMPORTS;
 
 /// Builds the router with all routes.
 pub fn router(app: App) -> Router {
-    let write_routes = unless_read_only(&app, write::routes())
+    let config = &app.ingest.config;
+    let write_routes = unless_read_only(&app, write::routes(config))
         .route_layer(from_fn_with_state(Arc::clone(&app), write::count_refused))
         .route_layer(from_fn_with_state(Arc::clone(&app), audit::imports_and_deletes))
         .layer(from_fn(access::require_push));
-    let rule_config_routes = unless_read_only(&app, rules::config_routes(&app))
+    let rule_config_routes = unless_read_only(&app, Switch::Rules.guard(config, rules::config_routes(&app)))
         .layer(from_fn(access::require_role_by_method))
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES));
     let patterns = from_fn_with_state(tenant_pattern::Patterns::new(&app), tenant_pattern::expand);
@@ -124,7 +128,7 @@ pub fn router(app: App) -> Router {
     let routes = Router::new()
         .nest("/api/v1/admin", if_enabled(admin_routes()))
         .nest("/compactor", if_enabled(admin::tenant_deletion_routes().layer(from_fn(access::require_tenant_admin))))
-        .route("/-/reload", post(boxed(ruler::reload)).put(boxed(ruler::reload)).layer(from_fn(access::require_admin)))
+        .merge(Switch::Reload.guard(config, reload_routes()))
         .merge(rule_config_routes)
         .merge(scrape_routes)
         .merge(alertmanager_routes(&app).route_layer(admission))
@@ -148,8 +152,14 @@ pub fn router(app: App) -> Router {
         // Merged after the guard, because these routes allow cross-origin reads.
         .merge(read_routes)
         .layer(MapRequestLayer::new(tenant::merge_headers(&app.ingest.config.tenant_header)))
-        .with_state(app);
-    paths::with_path_normalisation(routes, &READ_API_PREFIXES).layer(from_fn(ui::redirect_browsers))
+        .with_state(Arc::clone(&app));
+    let routes = paths::with_path_normalisation(routes, &READ_API_PREFIXES).layer(from_fn(ui::redirect_browsers));
+    host_names::guard(config, routes)
+}
+
+fn reload_routes() -> Router<App> {
+    Router::new()
+        .route("/-/reload", post(boxed(ruler::reload)).put(boxed(ruler::reload)).layer(from_fn(access::require_admin)))
 }
 
 /// The routes for an import that the node runs by itself. They need no login, so no socket may serve them.
@@ -200,7 +210,7 @@ fn read_routes(app: &App) -> Router<App> {
         .method_not_allowed_fallback(paths::method_not_allowed)
         // Outermost first. Each call of `layer` adds a box that clones all layers inside it, in every request.
         .layer((
-            from_fn_with_state(Arc::clone(app), cors::cors),
+            from_fn_with_state(cors::Readers::of(app), cors::cors),
             fast_compression(),
             from_fn(gzip::compress_whole),
             DefaultBodyLimit::max(MAX_FORM_BYTES),
@@ -210,10 +220,10 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/status/session", get(boxed(session::session)))
 }
 
-/// The Alertmanager. Pages of other origins may read API v2, but not the configurations, which hold secrets.
+/// The Alertmanager. The pages of `cors_origin` may read API v2, but not the configurations, which hold secrets.
 fn alertmanager_routes(app: &App) -> Router<App> {
     let nested = alertmanager::routes()
-        .route_layer(from_fn_with_state(Arc::clone(app), cors::cors))
+        .route_layer(from_fn_with_state(cors::Readers::of(app), cors::cors))
         .route_layer(from_fn(access::require_role_by_method))
         .merge(alertmanager::test_routes().route_layer(from_fn(access::require_receivers)))
         .merge(alertmanager::admin_routes().route_layer(from_fn(access::require_admin)))

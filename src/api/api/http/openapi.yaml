@@ -660,7 +660,7 @@ paths:
         `roles` are those that the caller can use in the tenant. These fields appear only if they apply: `selectors` and
         `writeSelectors`, which restrict the roles `read` and `write`; `fixedAuthor`, if `user` replaces
         the author of a silence; `gatewayRestricted`, if a parameter or a header restricts the request to some series;
-        `signInUrl` and `signOutUrl`.
+        `fixedRules`, if `enable_rule_api` is off; `signInUrl` and `signOutUrl`.
       parameters:
       - *p_tenant
       - &p_tenant_search {name: search, in: query, description: 'List only tenants whose name contains this text, ignoring case', schema: {type: string}}

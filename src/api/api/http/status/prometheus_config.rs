@@ -70,8 +70,10 @@ pub(super) async fn flags(State(app): State<App>, OptionalTenant(tenant): Option
         ("query.max-concurrency", config.query.max_concurrency.to_string()),
         ("web.external-url", config.external_url.clone()),
         ("web.enable-admin-api", app.admin.to_string()),
-        ("web.enable-lifecycle", "true".to_owned()),
-        ("web.enable-remote-write-receiver", "true".to_owned()),
+        ("web.enable-lifecycle", config.enable_reload_api.to_string()),
+        ("web.enable-remote-write-receiver", config.enable_push_api.to_string()),
+        ("web.enable-otlp-receiver", config.enable_otlp_api.to_string()),
+        ("web.cors.origin", config.cors_origin.clone()),
     ];
     let mut flags = config.to_flags();
     flags.extend(prometheus_flags.map(|(name, value)| (name.to_owned(), value)));

@@ -68,6 +68,9 @@ pub(in crate::api::http) async fn session(
         "costPerGibMonth": Some(config.ui.cost_per_gib_month).filter(|cost| *cost > 0.0),
         "currency": config.ui.currency,
     });
+    if !config.enable_rule_api {
+        session["fixedRules"] = true.into();
+    }
     if app.cluster.views.current().is_drill() {
         session["drill"] = true.into();
     }

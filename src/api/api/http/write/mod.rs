@@ -23,10 +23,28 @@ pub(super) use self::failure::count_refused;
 use self::pushgateway::change_group;
 use super::app::App;
 use super::handler::boxed;
+use super::switches::Switch;
 use super::team::metadata::Verdicts;
+use crate::config::Config;
 use crate::ingest::advice::InfluxBuckets;
 
-pub(super) fn routes() -> Router<App> {
+pub(super) fn routes(config: &Config) -> Router<App> {
+    Switch::Push
+        .guard(config, push_routes())
+        .merge(Switch::Otlp.guard(config, otlp_routes()))
+        .layer((DefaultBodyLimit::disable(), Extension(Arc::<Mutex<Verdicts>>::default())))
+}
+
+fn otlp_routes() -> Router<App> {
+    Router::new()
+        .route("/api/v1/otlp/v1/metrics", post(boxed(otlp::export)))
+        .route("/otlp/v1/metrics", post(boxed(otlp::export)))
+        .route("/v1/metrics", post(boxed(otlp::export)))
+        .route("/opentelemetry/v1/metrics", post(boxed(otlp::export)))
+        .route("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export", post(boxed(otlp::export)))
+}
+
+fn push_routes() -> Router<App> {
     let small = DefaultBodyLimit::max(influx::MAX_QUERY_BYTES);
     Router::new()
         .route("/ping", get(boxed(influx::ping)))
@@ -43,11 +61,6 @@ pub(super) fn routes() -> Router<App> {
         .route("/api/v1/push", post(boxed(remote::remote_write)))
         .route("/api/v1/receive", post(boxed(remote::remote_write)))
         .route("/api/prom/push", post(boxed(remote::remote_write)))
-        .route("/api/v1/otlp/v1/metrics", post(boxed(otlp::export)))
-        .route("/otlp/v1/metrics", post(boxed(otlp::export)))
-        .route("/v1/metrics", post(boxed(otlp::export)))
-        .route("/opentelemetry/v1/metrics", post(boxed(otlp::export)))
-        .route("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export", post(boxed(otlp::export)))
         .route("/prometheus/api/v1/write", post(boxed(remote::remote_write)))
         .route("/api/v1/import", post(boxed(dumps::json_lines)).put(boxed(dumps::json_lines)))
         .route("/api/v1/import/{format}", post(boxed(dumps::import)).put(boxed(dumps::import)))
@@ -58,5 +71,4 @@ pub(super) fn routes() -> Router<App> {
             "/metrics/job@base64/{*key}",
             post(boxed(change_group)).put(boxed(change_group)).delete(boxed(change_group)),
         )
-        .layer((DefaultBodyLimit::disable(), Extension(Arc::<Mutex<Verdicts>>::default())))
 }
