@@ -220,12 +220,13 @@ async fn listen(
     Ok((startup_router, stop, spawn(server), bound))
 }
 
-/// Reads the web configuration and the credentials for other nodes. Fails before it changes any state of the node.
+/// Reads the web configuration and the node's secrets. Fails before it changes any state of the node.
 async fn open_access(
     config: &Config,
     clock: &Arc<dyn Clock>,
     root: &mut telemetry::RootRegistry,
 ) -> anyhow::Result<(WebConfig, Tls)> {
+    Key::read(&config.archive.key_file).map_err(|e| PermanentFailure(e.to_string()))?;
     let web = WebConfig::start(config, is_data_dir(&config.data_dir), root.modules()).await;
     let web = web.map_err(invalid_web_config)?;
     let tls = trust::check(config, &web, Arc::clone(clock), root.modules()).await?;
@@ -363,7 +364,6 @@ impl RunningNode {
         let reloads = reloads::Reloads::listen(config.file()).context("install the SIGHUP handler")?;
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
         let is_new = !config.data_dir.join(startup::RAFT_DIR).exists();
-        Key::read(&config.archive.key_file).map_err(|e| PermanentFailure(e.to_string()))?;
         let (web, tls) = open_access(&config, &clock, &mut root).await?;
         let (startup_router, stop_http, http, address) = listen(&config, web.clone()).await?;
         let (metrics, mut background, rejection) = (Metrics::register(root.modules()), JoinSet::new(), Arc::default());

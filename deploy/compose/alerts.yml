@@ -97,20 +97,13 @@ groups:
         annotations:
           summary: "{{ $labels.node_name }} cannot load a configuration or rule file"
           runbook_url: "{{ $externalURL }}/runbook#metrolithconfigurationrejected"
-      - alert: MetrolithAccessUnrestricted
-        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="access_unrestricted"}) == 1
-        for: 5m
+      - alert: MetrolithNodesUnauthenticated
+        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="nodes_unauthenticated"}) == 1
+        for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "a user or token has no access entry, and may do everything"
-          runbook_url: "{{ $externalURL }}/runbook#metrolithaccessunrestricted"
-      - alert: MetrolithAccessSettingsMissing
-        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="access_settings_missing"}) == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "the web configuration file lacks a recommended setting"
-          runbook_url: "{{ $externalURL }}/runbook#metrolithaccesssettingsmissing"
+          summary: "clients must log in, but any machine can pass for a node"
+          runbook_url: "{{ $externalURL }}/runbook#metrolithnodesunauthenticated"
       - alert: MetrolithClockWrong
         expr: max by (cluster, namespace, job, node_name) (metrolith_health_finding{kind="clock_wrong"}) == 1
         for: 5m

@@ -5,8 +5,7 @@ bearer_tokens:
   admin: "HASH_OF_admin"
   prometheus: "HASH_OF_prometheus"
   grafana: "HASH_OF_grafana"
-require_access: true  # a token without an entry below may do nothing
 access:
-  admin: {roles: [admin, read, write]}
+  admin: {roles: [admin, read, write], all_tenants: true}
   prometheus: {roles: [push], tenants: [anonymous]}
   grafana: {roles: [read], tenants: [anonymous]}

@@ -1,5 +1,4 @@
-require_access: true
 bearer_tokens:
   monitor: "HASH_OF_monitor"
 access:
-  monitor: {roles: [read]}
+  monitor: {roles: [read], all_tenants: true}

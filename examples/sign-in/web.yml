@@ -1,8 +1,3 @@
-require_access: true
-# Selectors also cover alerts, silences, rules, targets and writes.
-team_access: true
-require_mirror_role: true
-
 jwt_issuers:
   - issuer: ISSUER
     audiences: [metrolith]
@@ -17,4 +12,4 @@ jwt_issuers:
 bearer_tokens:
   script: "HASH"
 access:
-  script: {roles: [read]}
+  script: {roles: [read], all_tenants: true}

@@ -1,4 +1,8 @@
 //! `metrolith config`: checks a configuration file, converts the operator's, or prints the settings reference.
+//!
+//! *Invariants:* a check changes nothing, and loads the files with the code that a starting node uses.
+//!
+//! *Not here:* the rules for settings (`config`), Prometheus' flags (`serve`).
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -208,6 +208,7 @@ pub(super) fn request(config: &Config, address: &str) -> JoinRequest {
         grpc_address: address.to_owned(),
         http_address: config.http.to_string(),
         bucket: config.bucket.clone(),
+        is_open: config.web_config_file.is_empty(),
         ..JoinRequest::default()
     }
 }

@@ -28,6 +28,7 @@ use crate::alerting::{self, AlertingStateHandle};
 use crate::env::{Disk, StateFile, SystemDisk, SystemRng, crash};
 use crate::meta::{META, State};
 use crate::peers::Peers;
+use crate::peers::tls::Tls;
 use crate::proto::compressed::compress;
 use crate::raft::{GroupId, Host, HostOptions, LogMark, SnapshotWriter, StateMachine};
 use crate::recovery::messages::Settings;
@@ -133,15 +134,17 @@ impl Survivor {
         Ok(queues)
     }
 
-    /// The names of the other members that answer without TLS.
-    pub(crate) async fn running_members(&self) -> Vec<String> {
+    /// The names of the other members that answer.
+    pub(crate) async fn running_members(&self) -> anyhow::Result<Vec<String>> {
         let (peers, mut running) = (Peers::default(), Vec::new());
         startup::set_peer_identity(&peers, &self.identity);
         for node in self.state().stateful_nodes().filter(|node| node.id != self.identity.node()) {
             peers.set_address(node.id, Some(node.grpc.clone()));
-            running.extend(peers.answers_ping(node.id).await.then(|| node.name.clone()));
+            if peers.answers_ping(node.id).await || Tls::is_spoken_at(&node.grpc).await? {
+                running.push(node.name.clone());
+            }
         }
-        running
+        Ok(running)
     }
 
     /// Returns the cluster's `bucket`, unless another cluster has it by now.

@@ -64,6 +64,7 @@ pub(crate) async fn check(
     registry: &mut Registry,
 ) -> anyhow::Result<Tls> {
     let tls = Tls::open(&config.grpc_tls, &config.cluster_secret_file, clock, registry).await?;
+    tls.set_authenticates_clients(web.authenticates_clients());
     if web.authenticates_clients() && !tls.has_credentials() {
         if !config.join.trim().is_empty() {
             return Err(missing_secret().into());
@@ -97,8 +98,20 @@ pub(super) fn check_members(tls: &Tls, meta: &Group, state: &State) -> anyhow::R
     if is_alone || tls.has_credentials() || tls.allows_plain() { Ok(()) } else { Err(missing_secret().into()) }
 }
 
-/// Seals the node as soon as that cuts off no member. Runs until dropped.
+/// Keeps who may connect and join in step with the web configuration and the members. Runs until dropped.
 pub(super) async fn follow(data_dir: Box<Path>, web: WebConfig, meta: meta::Client) {
+    let follow_logins = async {
+        loop {
+            let replaced = web.replaced();
+            meta.peers.tls().set_authenticates_clients(web.authenticates_clients());
+            replaced.await;
+        }
+    };
+    tokio::join!(follow_logins, seal_when_safe(&data_dir, &web, &meta));
+}
+
+/// Seals the node as soon as that cuts off no member.
+async fn seal_when_safe(data_dir: &Path, web: &WebConfig, meta: &meta::Client) {
     let tls = meta.peers.tls();
     let mut views = meta.views.clone();
     let can_seal = |state: &State| match tls.has_credentials() {
@@ -107,7 +120,6 @@ pub(super) async fn follow(data_dir: Box<Path>, web: WebConfig, meta: meta::Clie
     };
     while tls.allows_plain() {
         let replaced = web.replaced();
-        tls.set_refuses_joins(web.authenticates_clients() && !tls.has_credentials());
         if !can_seal(&views.current()) {
             tokio::select! {
                 () = replaced => {}
@@ -122,8 +134,7 @@ pub(super) async fn follow(data_dir: Box<Path>, web: WebConfig, meta: meta::Clie
             tracing::info!("this node now refuses nodes that do not authenticate");
         }
     }
-    if let Err(e) = set_sealed(&data_dir, true).await {
+    if let Err(e) = set_sealed(data_dir, true).await {
         tracing::warn!(error = format!("{e:#}"), "at its next start, this node will accept plain text for a moment");
     }
-    std::future::pending().await
 }

@@ -11,24 +11,13 @@ const PROBES: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
 /// The paths, besides the web UI's, that serve a caller whichever tenant it names. They tell of no tenant.
-const SHARED: [&str; 25] = [
+const SHARED: [&str; 14] = [
     "/",
     "/runbook",
     "/ping",
     "/query",
     "/influx/ping",
     "/influx/query",
-    "/-/reload",
-    "/alertmanager/-/reload",
-    "/api/v1/admin/flush",
-    "/api/v1/admin/compact",
-    "/api/v1/admin/cluster/activate",
-    "/api/v1/admin/cluster/drain",
-    "/api/v1/admin/cluster/flush",
-    "/api/v1/admin/cluster/promote",
-    "/api/v1/admin/cluster/remove",
-    "/api/v1/admin/cluster/replication",
-    "/api/v1/admin/cluster/reshard",
     "/api/v1/features",
     "/api/v1/format_query",
     "/api/v1/parse_query",
@@ -113,6 +102,11 @@ async fn every_operation_needs_its_role_and_the_right_to_each_tenant() {
         }
         let is_shared = SHARED.contains(&path.as_str()) || path.starts_with("/ui");
         check("owner", "b", &|status| (status != 403) == is_shared).await;
+        if path.contains("/admin/cluster/")
+            || ["/-/reload", "/admin/flush", "/admin/compact"].iter().any(|it| path.ends_with(it))
+        {
+            check("owner", "a", &|status| status == 403).await;
+        }
         if !is_shared {
             check("owner", "a|b", &|status| matches!(status, 400 | 403)).await;
         }

@@ -173,7 +173,7 @@ const MIN_RESPONSE_BYTES: usize = 10_000_000;
 
 /// A node with `big`, and the time of its samples.
 async fn node_with_large_data(dir: &Path) -> (Node, i64) {
-    let node = Setup::new(dir).start().await;
+    let node = Setup::new(dir).flag("cors-origin", "http://127.0.0.1:.*").start().await;
     let t = now_ms() / 1000 * 1000;
     let row = |n: usize| -> Row<'_> {
         let labels = vec![("__name__", "big".to_owned()), ("n", n.to_string()), ("pad", format!("{n:0>1000}"))];

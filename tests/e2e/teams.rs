@@ -75,23 +75,23 @@ async fn a_service_account_reads_its_namespace() {
     };
     let (own, other, file) = (token("store").await, token("other").await, cluster.dir.path().join("web.yml"));
     let web = json!({"jwt_issuers": [{
-        "issuer": cluster.url, "audiences": ["store"], "algorithms": ["ES256", "ES384"],
+        "issuer": cluster.url, "audiences": ["store", "loader"], "algorithms": ["ES256", "ES384"],
         "http_config": {"tls_config": {"ca_file": "cert"}, "bearer_token": "admin-token"},
         "access": [{
             "claims": {"aud": "store"}, "roles": ["read", "push"], "tenants": ["apps"],
             "label_claims": {"namespace": "/kubernetes.io/namespace"},
-        }],
+        }, {"claims": {"aud": "loader"}, "roles": ["push"], "tenants": ["apps"]}],
     }]});
+    let loader = token("loader").await;
     std::fs::write(&file, web.to_string()).unwrap();
     let node = Setup::new(cluster.dir.path()).flag("web-config-file", file.to_str().unwrap()).start().await;
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
-    send(
-        client
-            .post(format!("{}/write", node.api.url))
-            .bearer_auth(&own)
-            .body("m,namespace=shop v=1\nm,namespace=bank v=1"),
-    )
-    .await;
+    let write = |token: &str| {
+        let body = "m,namespace=shop v=1\nm,namespace=bank v=1";
+        client.post(format!("{}/write", node.api.url)).bearer_auth(token).body(body).send()
+    };
+    assert_eq!(write(&own).await.unwrap().status(), 400);
+    assert_eq!(write(&loader).await.unwrap().status(), 204);
     let read =
         |token: &str| client.get(format!("{}/api/v1/label/namespace/values", node.api.url)).bearer_auth(token).send();
     assert_eq!(read(&own).await.unwrap().json::<Value>().await.unwrap()["data"], json!(["shop"]));

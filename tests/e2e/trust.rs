@@ -75,6 +75,8 @@ async fn a_single_node_with_logins_admits_only_nodes_with_its_secret_and_its_res
 
     let node = with_secret(&first, dir).start().await;
     assert_refuses_a_stranger(&first, dir).await;
+    let open = with_secret(&setup(dir, "open"), dir).flag("roles", "query").flag("join", &first.grpc());
+    assert!(open.start_expecting_failure().await.contains("give the new node the same web_config_file"));
     // The second node never sees the selectors.
     write_web_file(dir, &json!({"roles": ["read"], "tenants": ["a"]}));
     let querier = with_secret(&second, dir).start().await;
@@ -119,8 +121,15 @@ async fn a_running_cluster_gets_logins_and_a_secret_without_failing_a_write() {
         ledger.check(&as_user("root", node), "m", base, base + 30).await.unwrap();
     }
 
+    // A recovery has no secret, and must notice the running members all the same.
+    nodes[0].program.kill9();
+    let mut recover = std::process::Command::new(env!("CARGO_BIN_EXE_metrolith"));
+    recover.args(["cluster", "recover", "--data-dir"]).arg(setups[0].dir.join("data"));
+    assert!(String::from_utf8_lossy(&recover.output().unwrap().stderr).contains("other members are running: n1, n2"));
+    nodes[1..].iter_mut().for_each(|node| node.program.kill9());
+    assert!(recover.status().unwrap().success());
+
     // Without a majority, a node cannot learn anew that all members authenticate.
-    nodes.iter_mut().for_each(|node| node.program.kill9());
     let _alone = with_secret(&setups[0], dir).run();
     assert_refuses_a_stranger(&setups[0], dir).await;
 }

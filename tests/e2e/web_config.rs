@@ -90,4 +90,6 @@ async fn the_files_of_prometheus_load_and_are_enforced() {
     ] {
         assert_eq!(statuses(dir.path(), text, "http", &clients).await, expected, "{text}");
     }
+    let sender = ["", "-H X-Prometheus-Remote-Write-Version:0.1.0"];
+    assert_eq!(statuses(dir.path(), "rate_limit: {interval: 1h, burst: 1}", "http", &sender).await, [200, 503]);
 }

@@ -33,7 +33,7 @@ pub(super) async fn run(Args { data_dir, yes }: &Args) -> anyhow::Result<()> {
         }
         ownership::write_to_bucket(&survivor.identity.bucket)?;
         let bucket = survivor.if_owned(Bucket::open_for_command(&survivor.identity.bucket)?).await?;
-        let running = survivor.running_members().await;
+        let running = survivor.running_members().await?;
         let remedy = "If they and this node are a majority, start this node. Otherwise stop them, and run this again";
         ensure!(running.is_empty(), "other members are running: {}. {remedy}", running.join(", "));
         print(&plan(&mut survivor)?)?;

@@ -4,6 +4,10 @@ use super::{Config, Error, GrpcTls, check_bounds, settings};
 use crate::model::TenantId;
 use crate::model::regexp::Pattern;
 
+fn invalid(key: &str, message: &str) -> Result<(), Error> {
+    Err(Error::InvalidSetting { key: key.to_owned(), message: message.to_owned() })
+}
+
 impl Config {
     /// Checks all ranges and the constraints between settings.
     pub fn validate(&mut self) -> Result<(), Error> {
@@ -12,8 +16,6 @@ impl Config {
             check_bounds(limits, &format!("overrides.{tenant}."))?;
         }
         self.check_retention()?;
-        let invalid =
-            |key: &str, message: &str| Err(Error::InvalidSetting { key: key.to_owned(), message: message.to_owned() });
         let has_port = |peer: &str| peer.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         if let Some(peer) = self.join.split_terminator(',').find(|peer| peer.contains('/') || !has_port(peer.trim())) {
             return invalid("join", &format!("expected a gRPC address such as node-1:9095, got {peer:?}"));
@@ -61,6 +63,10 @@ impl Config {
                 return invalid(key, &message);
             }
         }
+        self.check_grpc_tls()
+    }
+
+    fn check_grpc_tls(&self) -> Result<(), Error> {
         let tls = &self.grpc_tls;
         let files = [("cert_file", &tls.cert_file), ("key_file", &tls.key_file), ("ca_file", &tls.ca_file)];
         let missing = files.iter().find(|(_, file)| file.is_empty());
@@ -74,7 +80,7 @@ impl Config {
             return invalid(
                 "grpc_tls.server_name",
                 "is empty, so any certificate of the CA would pass for a node: give the certificates of all nodes, and no \
-                 others, a common name in subjectAltName. Then write it here, as in `server_name: metrolith.internal`",
+                 others, one shared name in subjectAltName. Then write it here, as in `server_name: metrolith.internal`",
             );
         }
         Ok(())

@@ -48,7 +48,7 @@ struct TlsState {
     secret_file: String,
     secret: ArcSwapOption<SecretKeys>,
     requires_tls: Arc<AtomicBool>,
-    refuses_joins: AtomicBool,
+    authenticates_clients: AtomicBool,
     failures: Mutex<HandshakeFailures>,
 }
 
@@ -112,13 +112,13 @@ impl Tls {
         Ok(())
     }
 
-    /// Whether new nodes must be turned away, because clients authenticate and the members cannot.
-    pub fn refuses_joins(&self) -> bool {
-        self.0.refuses_joins.load(Ordering::Relaxed)
+    /// Whether this node's clients need a login or a certificate, which a new node must not undo.
+    pub fn authenticates_clients(&self) -> bool {
+        self.0.authenticates_clients.load(Ordering::Relaxed)
     }
 
-    pub fn set_refuses_joins(&self, refuses: bool) {
-        self.0.refuses_joins.store(refuses, Ordering::Relaxed);
+    pub fn set_authenticates_clients(&self, authenticates: bool) {
+        self.0.authenticates_clients.store(authenticates, Ordering::Relaxed);
     }
 
     /// What a new node needs: `none`, `secret` or `tls`. With `closed`, this node must get one of the last two first.
@@ -126,7 +126,7 @@ impl Tls {
         match self.0.certificates {
             Some(_) => "tls",
             None if self.has_credentials() => "secret",
-            None if self.allows_plain() && !self.refuses_joins() => "none",
+            None if self.allows_plain() && !self.authenticates_clients() => "none",
             None => "closed",
         }
     }

@@ -143,7 +143,7 @@ kinds! {
          there.";
     BUCKET_DEGRADED: "bucket_degraded", WARNING, "MetrolithBucketDegraded",
         "Check the load and the request limits of the object store, and the network to it.";
-    BUCKET_AT_RISK: "bucket_at_risk", WARNING, "MetrolithBucketAtRisk",
+    BUCKET_AT_RISK: "bucket_at_risk", WARNING, "MetrolithBucketAtRisk", pages 30,
         "Make a backup. Then move the bucket to storage of its own, or remove the rule that expires its objects.";
     BUCKET_VERSIONED: "bucket_versioned", WARNING, "MetrolithBucketVersioned",
         "Add a lifecycle rule that removes noncurrent versions and delete markers (docs/buckets.md). If there is one, \
@@ -159,7 +159,7 @@ kinds! {
          `metrolith table accept-loss`.";
     TABLE_UNREADABLE: "table_unreadable", CRITICAL, "MetrolithTableUnreadable", pages 0,
         "Copy the missing files back, then give up the rest with `metrolith table accept-loss`.";
-    HISTORY_REMOVED: "history_removed", WARNING, "MetrolithHistoryRemoved",
+    HISTORY_REMOVED: "history_removed", WARNING, "MetrolithHistoryRemoved", pages 0,
         "If that is a mistake, correct the retention on all nodes, and run `metrolith table restore` before that time.";
     IMPORT_INCOMPLETE: "import_incomplete", WARNING, "MetrolithImportIncomplete",
         "Keep Prometheus' files until this ends. If the import has failed, correct the error in the log and restart."
@@ -173,7 +173,7 @@ kinds! {
     TENANT_SILENT: "tenant_silent", WARNING, "MetrolithTenantSilent",
         "If the copy replaces its original, run `metrolith cluster promote --tenant`. Otherwise delete its rules when \
          you are done.";
-    BACKUPS_STOPPED: "backups_stopped", WARNING, "MetrolithBackupsStopped",
+    BACKUPS_STOPPED: "backups_stopped", WARNING, "MetrolithBackupsStopped", pages 30,
         "Repair the job that runs `metrolith backup`. If you want no more backups, run `metrolith backup --stopped`.";
     RULES_FAILING: "rules_failing", WARNING, "MetrolithRuleEvaluationsFail",
         "Read the errors in `/api/v1/rules` or the web UI, and correct the rules or raise the limit that they meet."

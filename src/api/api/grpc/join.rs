@@ -9,6 +9,7 @@
 use crate::meta::admission::{STATELESS_JOIN, check_new_node};
 use crate::meta::{self, ClusterId, Command, JoinDetails, MetaReply, State};
 use crate::model::NodeId;
+use crate::peers::tls::Tls;
 use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{Address, Failure, JoinReply, JoinRequest};
 use crate::raft::ReplicaId;
@@ -25,8 +26,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
     adopt_address(meta, &request);
     let refuse = |kind, message| with_cluster_id(&meta.views.current(), refuse(kind, message));
     // A new node has no id yet and sends 0.
-    if request.node == 0 && meta.peers.tls().refuses_joins() {
-        let reason = "this cluster requires logins, so it admits no node until its nodes have a cluster_secret_file";
+    if let Some(reason) = way_around_logins(&meta.peers.tls(), &request).filter(|_| request.node == 0) {
         return refuse(FailureKind::Invalid, reason.to_owned());
     }
     if request.node == 0
@@ -65,6 +65,17 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
         }
         Ok(_) => refuse(FailureKind::Internal, "unexpected reply from meta".to_owned()),
         Err(e) => refuse(FailureKind::Unavailable, e.to_string()),
+    }
+}
+
+/// How a new node would let clients past this node's logins.
+fn way_around_logins(tls: &Tls, request: &JoinRequest) -> Option<&'static str> {
+    if !tls.authenticates_clients() {
+        None
+    } else if !tls.has_credentials() {
+        Some("this cluster requires logins, so it admits no node until its nodes have a cluster_secret_file")
+    } else {
+        request.is_open.then_some("this cluster requires logins: give the new node the same web_config_file")
     }
 }
 

@@ -20,7 +20,7 @@ use axum::response::Response;
 use memchr::memmem;
 use percent_encoding::percent_decode_str;
 
-use super::access::grants::parse_selectors;
+use super::access::selectors::parse_selectors;
 use super::access::{Caller, IfRestricted};
 use super::app::App;
 use super::params::{MAX_FORM_BYTES, Params};

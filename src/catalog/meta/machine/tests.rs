@@ -185,6 +185,17 @@ fn limits_survive_a_snapshot_and_need_its_new_version_only_while_they_exist() {
     assert_eq!(snapshot(&mut machine), without_limits);
 }
 
+#[test]
+fn restrictions_survive_a_snapshot() {
+    let (mut machine, _) = applied();
+    let json = br#"{"guards":{"logins":true}}"#;
+    let entry = crate::meta::amendment::Amendment::SetRestrictions(json[..].into()).encode();
+    machine.apply(9, &golden("meta_restrictions_1.bin", &entry).into());
+    let (mut other, restored) = MetaMachine::new();
+    other.restore(&mut &golden("meta_snapshot_8.bin", &snapshot(&mut machine))[..]).unwrap();
+    assert_eq!(restored.current().restrictions, json[..]);
+}
+
 /// Snapshots of the first release must stay readable.
 #[test]
 fn reads_snapshots_of_the_first_release() {

@@ -58,6 +58,17 @@ impl Tls {
         }
     }
 
+    /// Whether a node that authenticates runs at `address`. It needs no credentials, because a refusal is an answer. An
+    /// open port would not do: a service mesh accepts connections for pods that are gone.
+    pub async fn is_spoken_at(address: &str) -> io::Result<bool> {
+        let stranger = secret::SecretKeys::unshared().map_err(io::Error::other)?;
+        let name = ServerName::try_from(secret::SERVER_NAME).map_err(io::Error::other)?;
+        let handshake =
+            async { TlsConnector::from(stranger.configs.client).connect(name, connect(address).await?).await };
+        let outcome = timeout(CONNECT_TIMEOUT + HANDSHAKE_TIMEOUT, handshake).await.map_err(io::Error::from).flatten();
+        Ok(outcome.is_err_and(|e| tls_error(&e).is_some() && !speaks_no_tls(&e)))
+    }
+
     /// This node's credentials, each with the server name that goes with it.
     fn ways(&self) -> io::Result<Vec<(Configs, ServerName<'static>)>> {
         let certificates = self.0.certificates.as_ref().map(|it| (it.keys.load().configs.clone(), it.name.clone()));

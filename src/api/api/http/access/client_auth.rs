@@ -31,10 +31,7 @@ pub(super) fn verifier(
     };
     let allowed_names = tls.client_allowed_sans.clone();
     let (is_required, is_verified) = match tls.client_auth_type.as_str() {
-        "" | "NoClientCert" if ca.is_some() => return Err(without_effect("client_ca_file")),
-        "" | "NoClientCert" if tls.lists_names() => return Err(without_effect("client_allowed_sans")),
-        "" | "NoClientCert" => return Ok(WebPkiClientVerifier::no_client_auth()),
-        "RequestClientCert" => (false, false),
+        "" | "NoClientCert" | "RequestClientCert" => (false, false),
         "RequireAnyClientCert" | "RequireClientCert" => (true, false),
         "VerifyClientCertIfGiven" => (false, true),
         "RequireAndVerifyClientCert" => (true, true),
@@ -45,6 +42,12 @@ pub(super) fn verifier(
             ));
         }
     };
+    match tls.client_auth_type.as_str() {
+        _ if !is_verified && ca.is_some() => return Err(without_effect("client_ca_file")),
+        _ if !is_verified && tls.lists_names() => return Err(without_effect("client_allowed_sans")),
+        "" | "NoClientCert" => return Ok(WebPkiClientVerifier::no_client_auth()),
+        _ => {}
+    }
     let chain = is_verified.then(|| chain_verifier(ca, provider)).transpose();
     Ok(Arc::new(ClientAuth {
         // A client without a certificate has none of the names.

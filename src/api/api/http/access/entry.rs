@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::caller::{Caller, Role};
 use super::claims::values;
-use super::grants::parse_selectors;
+use super::selectors::parse_selectors;
 use super::yaml::{list, present};
 use crate::config::http::within;
 use crate::model::{MatchOp, Matcher, Selectors, TenantId};

@@ -11,11 +11,7 @@ use serde_json::Value;
 
 use super::caller::{Caller, Role};
 use super::restrictions::Restrictions;
-use crate::model::{Matcher, Selectors, TenantId};
-use crate::promql::parse_selector;
-use crate::promql::parser::PATTERN_BYTES;
-
-const MAX_MATCHERS: usize = 500;
+use crate::model::{Matcher, TenantId};
 
 #[derive(Clone, Default)]
 pub(super) struct Grants(BTreeMap<String, Caller>);
@@ -48,21 +44,4 @@ impl Grants {
         let selectors = self.0.values().filter(applies).filter_map(|caller| caller.selectors.as_deref());
         selectors.flat_map(|selectors| selectors.all().concat()).collect()
     }
-}
-
-pub(in crate::api::http) fn parse_selectors<'a>(selectors: impl Iterator<Item = &'a str>) -> Result<Selectors, String> {
-    let (mut all, mut matchers, mut pattern_bytes) = (Vec::new(), 0, 0);
-    for text in selectors {
-        let selector = parse_selector(text).map_err(|e| e.to_string())?;
-        if selector.is_empty() {
-            return Err("an empty selector would admit every series".into());
-        }
-        matchers += selector.len();
-        pattern_bytes += selector.iter().map(Matcher::pattern_bytes).sum::<usize>();
-        if matchers > MAX_MATCHERS || pattern_bytes > PATTERN_BYTES {
-            return Err(format!("more than {MAX_MATCHERS} matchers, or {PATTERN_BYTES} bytes of regular expressions"));
-        }
-        all.push(selector);
-    }
-    Selectors::new(all)
 }

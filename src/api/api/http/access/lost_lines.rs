@@ -1,4 +1,8 @@
 //! A property of the web configuration: deleting a line or a key of a valid file never widens anybody's rights.
+//!
+//! *Invariants:* rights are compared by what callers can do, not by what the file says.
+//!
+//! *Not here:* single cases, and files on disk (`tests`).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,6 +13,7 @@ use proptest::collection::vec;
 use proptest::option::weighted;
 use proptest::prelude::*;
 use proptest::sample::{Index, select, subsequence};
+use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -96,7 +101,7 @@ fn issuer() -> BoxedStrategy<Lines> {
 fn tls() -> BoxedStrategy<Lines> {
     let clients = "client_ca_file: cert.pem\nclient_auth_type: RequireAndVerifyClientCert";
     let clients = prop_oneof![fixed(""), fixed(clients), fixed("client_auth_type: RequireAnyClientCert")];
-    let names = |(clients, names): (Lines, Lines)| if clients.is_empty() { clients } else { [clients, names].concat() };
+    let names = |(clients, names): (Lines, Lines)| if clients.len() < 2 { clients } else { [clients, names].concat() };
     let clients = (clients, maybe(list("client_allowed_sans", &["a"]))).prop_map(names).boxed();
     let keys = in_any_order(vec![fixed("cert_file: cert.pem\nkey_file: key.pem"), clients]);
     keys.prop_map(|keys| key("tls_server_config", &keys)).boxed()
@@ -203,7 +208,7 @@ fn check_deletions(file: &[String], running: &WebFile, path: &Path) -> Result<Ve
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(32))]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(std::env::var("X").map_or(32, |x| x.parse().unwrap())) })]
     #[test]
     fn deleting_a_line_or_a_key_never_widens_rights_before_or_after_a_restart(file in file(), next: Index) {
         let (dir, identity) = (tempfile::tempdir()?, rcgen::generate_simple_self_signed(["a".to_owned()])?);

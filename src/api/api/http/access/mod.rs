@@ -16,7 +16,7 @@ mod client_auth;
 mod credentials;
 mod entry;
 mod file;
-pub(super) mod grants;
+mod grants;
 mod issuer_keys;
 mod issuers;
 mod memory;
@@ -28,6 +28,7 @@ mod refused_changes;
 mod reload;
 mod remains;
 mod restrictions;
+pub(super) mod selectors;
 mod sign_in;
 mod start;
 mod tls;
@@ -147,7 +148,10 @@ impl WebConfig {
         if self.0.current.load().rate_limit.as_ref().is_some_and(|limit| !limit.admit()) {
             let message = "this node gets more requests than rate_limit allows (web configuration file)";
             self.0.refusals.record(Code::RateLimited, attempt, message);
-            return Err(ApiError::new(ErrorType::TooManyRequests, message).into_response());
+            // On 429, Prometheus drops its samples.
+            let is_remote_write = request.headers().contains_key("x-prometheus-remote-write-version");
+            let kind = if is_remote_write { ErrorType::Unavailable } else { ErrorType::TooManyRequests };
+            return Err(ApiError::new(kind, message).into_response());
         }
         if self.0.current.load().lacks_tls {
             let message = "the web configuration file has lost a part of tls_server_config: the node's log names it";

@@ -167,8 +167,13 @@ fn successors(old: &[Entry], new: &[Entry]) -> Vec<Option<usize>> {
         |a, b| a.claims == b.claims,
         |a, b| is_part(&a.claims, &b.claims) || is_part(&b.claims, &a.claims),
     ];
-    let mut successors = vec![None; old.len()];
-    let mut unpaired = Vec::from_iter(0..new.len());
+    // An edited entry may come to equal its neighbour, so the unchanged ends are paired by their places.
+    let head = old.iter().zip(new).take_while(|(a, b)| a == b).count();
+    let tail = old[head..].iter().rev().zip(new[head..].iter().rev()).take_while(|(a, b)| a == b).count();
+    let mut successors = Vec::from_iter((0..head).map(Some));
+    successors.resize(old.len() - tail, None);
+    successors.extend((new.len() - tail..new.len()).map(Some));
+    let mut unpaired = Vec::from_iter(head..new.len() - tail);
     for is_like in likenesses {
         for (old, successor) in old.iter().zip(&mut successors).filter(|(_, successor)| successor.is_none()) {
             *successor = unpaired.iter().position(|at| is_like(old, &new[*at])).map(|found| unpaired.remove(found));
@@ -228,4 +233,22 @@ fn unshortened<'a>(selector: &'a String, now: &[String], before: &'a [String]) -
         left.iter().all(|it| whole.contains(it)) && whole.iter().any(|it| !left.contains(it))
     };
     before.iter().filter(|text| count(now, text) < count(before, text)).find(is_longer).unwrap_or(selector)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_that_has_lost_all_that_told_it_from_its_neighbour_stays_itself() {
+        let wide: Entry = serde_json::from_str(r#"{"claims": {"group": "a"}, "roles": ["read"]}"#).unwrap();
+        let mut narrow = wide.clone();
+        narrow.selectors = Some(vec!["up".to_owned()]);
+        let rules = |access| IssuerRules { access, ..IssuerRules::default() };
+        for before in [[&narrow, &wide], [&wide, &narrow]].map(|both| rules(both.map(Entry::clone).to_vec())) {
+            let mut after = rules(vec![wide.clone(); 2]);
+            assert_eq!(after.keep(&before).len(), 1);
+            assert_eq!(after, before);
+        }
+    }
 }
