@@ -151,7 +151,9 @@ pub fn run() -> ExitCode {
     match cli.execute() {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("error: {}", columns::printable(&server::without_passwords(&chain(&error))));
+            // Only the items of a list begin a line, so a server's text cannot pass for another message.
+            let text = server::without_passwords(&chain(&error));
+            eprintln!("error: {}", Vec::from_iter(text.split("\n- ").map(columns::printable)).join("\n- "));
             if let Some(hint) = server::hint(&chain(&error)).filter(|_| is_client || is_compare) {
                 eprintln!("hint: {hint}");
             }

@@ -208,7 +208,7 @@ fn check_deletions(file: &[String], running: &WebFile, path: &Path) -> Result<Ve
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(std::env::var("X").map_or(32, |x| x.parse().unwrap())) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(32) })]
     #[test]
     fn deleting_a_line_or_a_key_never_widens_rights_before_or_after_a_restart(file in file(), next: Index) {
         let (dir, identity) = (tempfile::tempdir()?, rcgen::generate_simple_self_signed(["a".to_owned()])?);
