@@ -77,6 +77,9 @@ pub(crate) async fn check(
 /// Allows plain text again if the node did when it stopped.
 pub(super) async fn resume(config: &Config, tls: &Tls) -> anyhow::Result<()> {
     if !tls.has_credentials() {
+        if tls.allows_plain() && is_sealed(&config.data_dir) {
+            tracing::warn!("without cluster_secret_file or grpc_tls, this node reaches no node that still has one");
+        }
         // Whether a node with logins may start at all is not known yet.
         return if tls.allows_plain() { set_sealed(&config.data_dir, false).await } else { Ok(()) };
     }

@@ -122,8 +122,9 @@ async fn every_route_applies_a_restriction_or_refuses() {
     }
     let mut narrowed = std::collections::BTreeSet::new();
     for (method, path) in operations() {
-        // The session names the caller and its tenant. `team_access` covers it, and the routes that write.
-        if allowed_roles(&method, &path).contains(&"push") || path.ends_with("/session") {
+        // The session and the build's features depend on the caller. `team_access` covers them, and the routes that write.
+        if allowed_roles(&method, &path).contains(&"push") || path.ends_with("/session") || path.ends_with("/buildinfo")
+        {
             continue;
         }
         for (node, case) in nodes.iter().flat_map(|node| (0..CASES).map(move |case| (node, case))) {

@@ -60,6 +60,19 @@ async fn assert_refuses_a_stranger(member: &Setup, dir: &Path) {
     assert!(!stranger.log().contains("joined a cluster"), "{}", stranger.tail());
 }
 
+/// Restarts the last node with a secret of its own, and then with the right one.
+async fn assert_reports_another_secret(nodes: &mut Vec<Node>, setup: &Setup, dir: &Path) {
+    let file = dir.join("other.secret");
+    std::fs::write(&file, "x".repeat(32)).unwrap();
+    nodes.pop().unwrap().stop().await;
+    nodes.push(setup.clone().env("METROLITH_CLUSTER_SECRET_FILE", file.to_str().unwrap()).start().await);
+    let differs =
+        async || data(&as_user("root", &nodes[0]), "/api/v1/cluster").await.to_string().contains("differs from");
+    until("the secrets to differ", TIMEOUT, || async { differs().await.then_some(()) }).await;
+    std::fs::copy(dir.join("cluster.secret"), file).unwrap();
+    until("the secrets to agree", TIMEOUT, || async { (!differs().await).then_some(()) }).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_with_logins_admits_only_nodes_with_its_secret_and_its_restrictions() {
     let temporary = tempfile::tempdir().unwrap();
@@ -111,6 +124,9 @@ async fn a_running_cluster_gets_logins_and_a_secret_without_failing_a_write() {
         assert!(setup.start_expecting_failure().await.contains("setting cluster_secret_file"));
         assert!(ledger.write(&as_user("root", &nodes[0]), "m", 0..50, base + step * 10).await);
         nodes.push(with_secret(setup, dir).start().await);
+        if step == 1 {
+            assert_reports_another_secret(&mut nodes, setup, dir).await;
+        }
         for (n, node) in (1..).zip(&nodes) {
             assert!(ledger.write(&as_user("root", node), "m", 0..50, base + step * 10 + n).await);
         }

@@ -97,7 +97,7 @@ impl LocalChecks {
         let mut present = Vec::from_iter(of_node.into_iter().flatten().map(|problem| problem.on(&name)));
         present.extend([backlogs, self.compaction(), scrape.problems()].into_iter().flatten());
         present.extend(leaders(&state, &groups).into_iter().chain(replication(&state, ingest.config.replication)));
-        present.extend(self.open_port(&state));
+        present.extend(self.other_secrets(&state, &name).or_else(|| self.open_port(&state)));
         present.extend(super::recovery::removed_history(&self.sources));
         present.extend(ingest.shared_series().map(|series| {
             Problem::new(&kinds::SERIES_SHARED, format!("Several senders write {series}, so its rates are wrong."))
@@ -197,6 +197,16 @@ impl LocalChecks {
         let rejected = || Problem::new(&kinds::CONFIGURATION_REJECTED, format!("{name} cannot load web_config_file."));
         found.extend(web.is_rejected.then(rejected));
         found
+    }
+
+    /// A third node that relays between two such nodes hides the fault, until it gets a secret too.
+    fn other_secrets(&self, state: &meta::State, name: &str) -> Option<Problem> {
+        let tls = self.sources.meta.peers.tls();
+        let others = state.nodes.values().filter(|node| tls.has_other_secret(&node.grpc));
+        let names = Some(list(others.map(|node| &node.name))).filter(|names| !names.is_empty())?;
+        let summary =
+            format!("The secret of {name} differs from that of {names}. Restart no further node until it is the same.");
+        Some(Problem::new(&kinds::NODES_UNAUTHENTICATED, summary).after(Duration::ZERO))
     }
 
     fn open_port(&self, state: &meta::State) -> Option<Problem> {

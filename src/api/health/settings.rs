@@ -75,6 +75,8 @@ fn shared_settings(config: &LiveConfig) -> HashMap<String, u64> {
         .chain(work_of(&config.reloaded().config).into_iter().filter(|_| is_ruler).map(|key| (key, String::new())))
         .chain([("remote_write".to_owned(), config.reloaded().config.scraping.remote_write.summary())])
         .chain([("remote_read".to_owned(), config.reloaded().config.scraping.remote_read.summary())])
+        // The path may suit the machine, but a node without the file serves everybody.
+        .chain([("web_config_file".to_owned(), config.web_config_file.is_empty().to_string())])
         .chain([("overrides".to_owned(), config.overrides_summary())]);
     values.map(|(key, value)| (key, xxh3_64(value.as_bytes()))).collect()
 }
@@ -102,6 +104,16 @@ mod tests {
         config.set_series_capacity(|| 9_000_000);
         assert_ne!(settings.current(&config), before);
         assert_eq!(settings.current(&config), SharedSettings::default().current(&config));
+    }
+
+    #[test]
+    fn nodes_differ_in_having_a_web_configuration_but_not_in_its_path() {
+        let [none, one, other] = ["", "a.yml", "b.yml"].map(|path| {
+            let mut config = Config::default();
+            path.clone_into(&mut config.web_config_file);
+            shared_settings(&config.into())
+        });
+        assert!(none != one && one == other);
     }
 
     #[test]

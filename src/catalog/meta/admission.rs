@@ -70,7 +70,8 @@ pub fn check_level(state: &State, version: &str) -> Result<(), Error> {
 fn check_stateless(state: &State, name: &str) -> Result<(), Error> {
     // It would count as that node's replacement, but could not take its replicas.
     if state.stateful_nodes().any(|node| node.name == name) {
-        let text = format!("the cluster has a node {name:?} with the role ingest: choose another name, or remove it");
+        let text =
+            format!("the cluster has a node {name:?} with the role ingest: choose another node_name, or remove it");
         return Err(Error::new(Kind::Invalid, text));
     }
     state.require_level(protocol::STATELESS_NODES)

@@ -35,10 +35,10 @@ pub(super) struct TenantCopy {
 pub(super) fn bucket_needs_purpose(url: &str) -> anyhow::Error {
     anyhow!(
         "a cluster on {url} would have production's rules and receivers, so say what the copy is for. Nothing was \
-         changed. Add one of:\n  \
-         --drill               it runs beside production, and notifies, sends and scrapes nothing until \
-         `metrolith cluster promote`\n  \
-         --replace-production  production or its bucket is lost: it pages the real receivers, sends and scrapes at once"
+         changed. Add one of:\n\
+         - --drill: it runs beside production, and notifies, sends and scrapes nothing until \
+         `metrolith cluster promote`\n\
+         - --replace-production: production or its bucket is lost: it pages the real receivers, sends and scrapes at once"
     )
 }
 
@@ -49,8 +49,8 @@ impl Purpose {
 
     /// Whether `tenant` is to be a drill after the restore.
     pub(super) fn silences(self, tenant: &str, copy: TenantCopy, target: &RestoreTarget) -> anyhow::Result<bool> {
-        const OTHER_WAYS: &str = "--replace-production  the original no longer notifies: the settings take effect at \
-            once\n  --without-settings    only the samples come back";
+        const OTHER_WAYS: &str = "- --replace-production: the original no longer notifies: the settings take effect at \
+            once\n- --without-settings: only the samples come back";
         if target.is_drill && self.replace_production {
             bail!(
                 "--replace-production: tenant {tenant} is a drill. Restore without that flag, and then run \
@@ -66,12 +66,12 @@ impl Purpose {
             Some(obstacle) if self.drill => bail!("--drill: tenant {tenant} cannot become a drill: {obstacle}"),
             None if may_page => bail!(
                 "the backup is of another cluster, whose receivers the copy would page. Nothing was changed. Add one \
-                 of:\n  --drill               tenant {tenant} notifies and sends nothing until it is promoted\n  \
+                 of:\n- --drill: tenant {tenant} notifies and sends nothing until it is promoted\n\
                  {OTHER_WAYS}"
             ),
             Some(obstacle) if may_page => bail!(
                 "the copy would page the original's receivers, and tenant {tenant} cannot become a drill: {obstacle}. \
-                 Nothing was changed. Choose an unused name with --as, or add one of:\n  {OTHER_WAYS}"
+                 Nothing was changed. Choose an unused name with --as, or add one of:\n{OTHER_WAYS}"
             ),
             _ => Ok(false),
         }

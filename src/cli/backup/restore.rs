@@ -214,7 +214,10 @@ impl Restore<'_> {
         let is_drill = runtime.wait_for(target.is_drill())?;
         runtime.wait_for(replace_marker(target, Some(&restoring), &Marker::Copy { id, is_drill }.to_string()))?;
         let advice = match is_drill {
-            true => "this is a drill: a cluster on it is silent until `metrolith cluster promote`\nstart new nodes",
+            true => {
+                "this is a drill: a cluster on it is silent until `metrolith cluster promote`, which needs \
+                 --enable-admin-api\nstart new nodes"
+            }
             false => {
                 "this replaces production: a cluster on it notifies, sends and scrapes at once\n\
                  if the nodes of this bucket still have their disks, run `metrolith table accept-loss`\n\

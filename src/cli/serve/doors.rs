@@ -39,8 +39,8 @@ pub(super) fn check_choice(loaded: &LoadedConfig, first: Option<FirstStart>) -> 
     let message = format!(
         "the node in {:?} has so far been open to pushed samples, which Prometheus with these flags refuses. If \
          anything sends it samples, in any protocol, add --web.enable-remote-write-receiver. If it only scrapes, add \
-         --no-web.enable-remote-write-receiver. Also add --web.enable-lifecycle if you call POST /-/reload, and set \
-         METROLITH_ENABLE_RULE_API=true if you change rules through the API or the web UI",
+         --no-web.enable-remote-write-receiver. Also add --web.enable-lifecycle if you call POST /-/reload, and \
+         --enable-rule-api if you change rules through the API or the web UI",
         loaded.config.data_dir
     );
     Err(Error::InvalidSetting { key: PUSH.into(), message })
@@ -52,7 +52,7 @@ pub(super) fn closed(config: &Config) -> Vec<&'static str> {
         (config.enable_push_api, "pushed samples are refused without --web.enable-remote-write-receiver"),
         (config.enable_otlp_api, "OTLP is refused without --web.enable-otlp-receiver"),
         (config.enable_reload_api, "POST /-/reload is refused without --web.enable-lifecycle"),
-        (config.enable_rule_api, "changes of rules are refused without METROLITH_ENABLE_RULE_API=true"),
+        (config.enable_rule_api, "changes of rules are refused without --enable-rule-api"),
     ];
     doors.into_iter().filter(|(is_open, _)| !is_open).map(|(_, text)| text).collect()
 }

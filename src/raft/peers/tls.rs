@@ -15,6 +15,7 @@ mod keys;
 mod secret;
 mod validity;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -50,6 +51,8 @@ struct TlsState {
     requires_tls: Arc<AtomicBool>,
     authenticates_clients: AtomicBool,
     failures: Mutex<HandshakeFailures>,
+    /// The addresses at which the last handshake has met another secret.
+    strangers: Mutex<BTreeSet<String>>,
 }
 
 struct Certificates {
@@ -119,6 +122,11 @@ impl Tls {
 
     pub fn set_authenticates_clients(&self, authenticates: bool) {
         self.0.authenticates_clients.store(authenticates, Ordering::Relaxed);
+    }
+
+    /// Whether the node at `address` had none of this node's secrets when it was last dialled.
+    pub fn has_other_secret(&self, address: &str) -> bool {
+        self.0.strangers.lock().contains(address)
     }
 
     /// What a new node needs: `none`, `secret` or `tls`. With `closed`, this node must get one of the last two first.

@@ -20,7 +20,7 @@ async fn a_new_bucket_gets_a_copy_only_with_its_purpose() {
     let copy = site.0.path().join("copy");
     let is_refused = async || {
         let refusal = site.run("restore --from ./backups --to ./copy --yes").await.unwrap_err();
-        refusal.contains("--drill ") && refusal.contains("--replace-production ")
+        refusal.contains("\n- --drill: ") && refusal.contains("\n- --replace-production: ")
     };
     assert!(is_refused().await && !copy.exists());
     fs::create_dir(&copy).unwrap();
@@ -56,6 +56,8 @@ async fn a_restore_silences_no_tenant_in_use_and_a_tenant_stays_a_drill_in_the_n
         assert!(restore(&node, flags).await.unwrap().contains("DRILL"), "{flags}");
     }
     assert_eq!(node.post_form("admin/cluster/promote", &[("tenant", ""), ("yes", "true")]).await.status, 400);
+    let misspelt = site.run(&format!("cluster promote --tenant promotd --yes --url {}", node.url)).await;
+    assert!(misspelt.unwrap_err().contains("promotd has never been a drill"));
     site.run(&format!("cluster promote --tenant promoted --yes --url {}", node.url)).await.unwrap();
     assert!(!restore(&node, "--as promoted").await.unwrap().contains("DRILL"));
     assert_eq!(drills(&node).await, r#"["copy"]"#);

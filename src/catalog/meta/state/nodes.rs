@@ -147,7 +147,7 @@ impl State {
             }
             Some(node) => {
                 let text = format!(
-                    "the cluster has a node named {:?} already, node {} at {}: choose another name, or remove that node",
+                    "the cluster has a node named {:?} already, node {} at {}: choose another node_name, or remove that node",
                     node.name, node.id, node.grpc
                 );
                 return Err(Refusal::Conflict(text));

@@ -31,6 +31,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HANDSHAKES: usize = 4096;
 /// The first byte of a TLS connection. That of HTTP/2 is a `P`.
 const HANDSHAKE_RECORD: u8 = 0x16;
+const OTHER_SECRET: &str = "the other side lacks this node's secret: give both the same cluster_secret_file";
 
 impl Tls {
     /// Creates a channel that connects lazily.
@@ -44,6 +45,16 @@ impl Tls {
     }
 
     async fn dial(&self, address: &str) -> io::Result<PeerConnection> {
+        let dialled = self.try_all_ways(address).await;
+        let mut strangers = self.0.strangers.lock();
+        match &dialled {
+            Err(e) if e.to_string() == OTHER_SECRET => strangers.insert(address.to_owned()),
+            _ => strangers.remove(address),
+        };
+        dialled
+    }
+
+    async fn try_all_ways(&self, address: &str) -> io::Result<PeerConnection> {
         let mut failure = None;
         for (configs, name) in self.ways()? {
             let handshake = TlsConnector::from(configs.client).connect(name, connect(address).await?);
@@ -127,7 +138,7 @@ impl Tls {
     fn record_failure(&self, peer: &str, e: &io::Error) -> io::Error {
         let reason = match tls_error(e) {
             Some(rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)) => {
-                "the other side lacks this node's secret: give both the same cluster_secret_file".to_owned()
+                OTHER_SECRET.to_owned()
             }
             _ if speaks_no_tls(e) && self.0.certificates.is_none() => {
                 "the other side speaks no TLS: give all nodes the same cluster_secret_file".to_owned()

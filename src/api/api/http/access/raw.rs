@@ -6,7 +6,7 @@
 //!
 //! *Not here:* what comes into force (`file`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
@@ -138,7 +138,7 @@ impl RawWebFile {
         for (key, _) in switches.into_iter().filter(|(_, value)| *value == Some(false)) {
             objections.push(format!("{key} cannot be turned off: write `{key}: true` (docs/upgrading.md)"));
         }
-        for name in credentials.names().filter(|_| !self.is_of_prometheus()) {
+        for name in BTreeSet::from_iter(credentials.names().filter(|_| !self.is_of_prometheus())) {
             objections.extend(self.objection_to_caller(name));
         }
         objections.extend(self.jwt_issuers.iter().flatten().flat_map(IssuerSection::objections));
@@ -158,7 +158,8 @@ impl RawWebFile {
             None if self.require_access == Some(true) => None,
             None => Some(format!(
                 "access.{name} is missing, so that caller has no rights: add an entry, such as \
-                 `{name}: {{roles: [read, write, admin], all_tenants: true}}` for all rights"
+                 `{name}: {{roles: [read], tenants: [TENANT]}}`. All rights are \
+                 `{name}: {{roles: [read, write, admin], all_tenants: true}}`"
             )),
         }
     }

@@ -176,7 +176,7 @@ pub(super) fn successor(
             (has_changed.then_some(next), result)
         }
         Err(reason) => {
-            let reason = format!("{reason}. The previous file stays in force for the callers that this one still has");
+            let reason = format!("{reason} (the previous file stays in force for the callers that this one still has)");
             (current.revoked_by(&text.unwrap_or_default()), Err(reason))
         }
     }

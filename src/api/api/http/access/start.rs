@@ -14,7 +14,7 @@ use super::file::WebFile;
 use super::memory::{self, Past};
 use super::raw::RawWebFile;
 use super::reload::Reading;
-use super::restrictions::Restrictions;
+use super::restrictions::{Guard, Restrictions};
 use super::{WebConfig, WebConfigState, WebError, upgrade};
 use crate::config::Config;
 
@@ -52,6 +52,9 @@ impl WebConfig {
         let past = Past::of(&config.data_dir, has_run)?;
         let is_new = matches!(past, Past::None);
         let web = if config.web_config_file.is_empty() {
+            if matches!(&past, Past::Known(earlier) if earlier.has(Guard::Logins)) {
+                tracing::warn!("web_config_file is not set, so this node, which had logins, now serves everybody");
+            }
             Self(Arc::new(WebConfigState { loading: past.into_saved().into(), ..WebConfigState::default() }))
         } else {
             let reading = Reading::settled(path).await.and_then(Reading::into_text);

@@ -15,13 +15,15 @@ pub(super) fn doubts(raw: &RawWebFile, has_mirror: bool) -> Vec<String> {
     let of_issuers = issuers.flat_map(|section| section.access.iter().map(|entry| (section.subject(entry), entry)));
     let entries: Vec<(String, &Entry)> = named.chain(of_issuers).collect();
     let mut doubts = Vec::new();
+    let teams = Vec::from_iter(entries.iter().filter(|(_, entry)| entry.has_selectors()).map(|(name, _)| &**name));
+    if !teams.is_empty() && raw.team_access != Some(true) {
+        doubts.push(format!(
+            "selectors now also restrict a caller's writes, show it its own alerts, rules and targets, and with the \
+             role write let it silence its own alerts: check {}, and add the line `team_access: true`",
+            teams.join(", ")
+        ));
+    }
     for (subject, entry) in &entries {
-        if entry.has_selectors() && raw.team_access != Some(true) {
-            doubts.push(format!(
-                "{subject} has selectors, which now also restrict its writes, and show it its own alerts, rules, \
-                 silences and targets: check that its series match them, and add the line `team_access: true`"
-            ));
-        }
         if entry.is_admin_of_some_tenants() {
             let roles = entry.roles().iter().filter(|role| **role != Role::Admin).map(|role| role.as_str());
             let roles = Vec::from_iter(roles.chain(["tenant_admin", "mirror"])).join(", ");

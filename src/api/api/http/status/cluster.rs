@@ -299,6 +299,11 @@ pub(in crate::api::http) async fn promote(State(app): State<App>, params: Params
     app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
     let (state, config) = (app.cluster.views.current(), &app.ingest.config);
     let drill_tenants = state.drill_tenants();
+    // Success would hide that the tenant that was meant stays silent.
+    if let Some(tenant) = only.as_ref().filter(|tenant| !state.has_had_drill(tenant)) {
+        let silent = Vec::from_iter(drill_tenants.iter().map(TenantId::as_str));
+        return Err(ApiError::parameter("tenant", format!("{tenant} has never been a drill. These are: {silent:?}")));
+    }
     let is_promoted = |name: &str| match &only {
         Some(tenant) => tenant.as_str() == name,
         None => drill_tenants.iter().all(|tenant| tenant.as_str() != name),
