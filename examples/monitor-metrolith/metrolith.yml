@@ -1,4 +1,5 @@
 web_config_file: web.yml
+cluster_secret_file: cluster.secret
 
 # Where the built-in alerts go.
 alerting:
