@@ -67,7 +67,7 @@ pageTest('a user of one tenant sees its limits and usage, but not the node', asy
   await page.getByText('all history of this tenant').waitFor();
 }, as('team'));
 
-pageTest('a user with selectors goes from its own jobs to Explore without a refusal', async (page) => {
+pageTest('a user with selectors goes from its own jobs to Explore and Metrics without a refusal', async (page) => {
   const body = ['mail', 'billing'].map((job) => `up{job="${job}"} 1 ${Date.now() - 40_000}\n`).join('');
   await node.fetch('/api/v1/import/prometheus', { method: 'POST', headers: as('sender').extraHTTPHeaders, body });
   await page.goto(node.url);
@@ -82,5 +82,5 @@ pageTest('a user with selectors goes from its own jobs to Explore without a refu
   await page.getByRole('button', { name: 'Go to' }).click();
   await page.getByLabel('Screen, metric, alert or node').fill('up');
   await page.getByRole('link', { name: 'up metric' }).click();
-  await page.waitForURL('**/explore?q=up');
+  await page.waitForURL('**/metrics?m=up');
 }, as('mailer'));
