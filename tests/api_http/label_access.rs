@@ -130,6 +130,11 @@ async fn every_route_applies_a_restriction_or_refuses() {
         for (node, case) in nodes.iter().flat_map(|node| (0..CASES).map(move |case| (node, case))) {
             for variant in 0..if path.contains("/query") { QUERIES.len() } else { 2 } {
                 let request = || request(node, (&method, &path), variant, now);
+                // A team may use more routes than a gateway's client. `team_access` checks those.
+                let is_team = case / 2 == 1;
+                if is_team && restricted(request(), 0).await.0 == 403 {
+                    break;
+                }
                 let first = restricted(request(), case).await;
                 if first.0 == 403 {
                     break;
