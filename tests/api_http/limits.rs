@@ -2,7 +2,7 @@
 
 use metrolith::config::Limits;
 
-use super::requests::metric;
+use super::requests::{metric, series};
 use super::{TestNode, now_ms, seconds};
 
 const STORED: u16 = 204;
@@ -114,6 +114,55 @@ async fn known_series_above_the_series_limit_survive_a_reshard() {
     tokio::time::timeout(std::time::Duration::from_secs(120), moved).await.expect("the first epoch is retired");
     assert_eq!(write(&node, "known", t + 1).await, STORED);
     assert_eq!(write(&node, "new", t + 1).await, 400);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_series_counts_once_whether_or_not_it_has_reached_the_new_epoch() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms());
+    let settings = [
+        ("flush.check_interval", "100ms"),
+        ("limits.max_global_series_per_user", "50"),
+        ("limits.series_reserve", "0"),
+    ];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    let write = async |series: std::ops::Range<u32>, t| {
+        node.write(series.map(|n| metric(&format!("m{n}"), &[(t, 1.0)])).collect()).await.status
+    };
+    assert_eq!(write(0..40, t).await, STORED);
+    for (step, shards) in [(1, 3), (2, 5)] {
+        assert_eq!(node.post_form(&format!("admin/cluster/reshard?shards={shards}"), &[]).await.status, 204);
+        while node.api_get("cluster", &[]).await.json()["data"]["epochs"].as_array().unwrap().len() > 1 {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+        assert_eq!(write(0..20, t + step).await, STORED);
+        assert_eq!(write(40..40 + 5 * step as u32, t + step).await, STORED, "moved series count only once");
+    }
+    assert_eq!(write(50..51, t + 3).await, 400, "series that have not moved still count");
+    assert_eq!(write(0..50, t + 3).await, STORED);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_heads_take_the_series_that_move_to_a_new_epoch() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms());
+    let settings =
+        [("flush.check_interval", "100ms"), ("head.max_memory_bytes", "64MiB"), ("small_tenant_series", "0")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    let write = async |name: &str, t| node.write(vec![metric(name, &[(t, 1.0)])]).await.status;
+    assert_eq!(write("known", t).await, STORED);
+    // A file in place of the table keeps the heads from being flushed.
+    let tables = dir.path().join("data/bucket/tables");
+    std::fs::create_dir_all(&tables).unwrap();
+    std::fs::write(tables.join("anonymous"), "").unwrap();
+    let wide = |n: u32| series(&[("__name__", "wide"), ("id", &format!("{n:>2000}"))], &[(t, 1.0)]);
+    let mut batches = (0..).step_by(400).map(|first| (first..first + 400).map(wide).collect());
+    while node.write(batches.next().unwrap()).await.status == STORED {}
+    assert_eq!(node.post_form("admin/cluster/reshard?shards=2", &[]).await.status, 204);
+    for step in 1..=20 {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        assert_eq!([write("known", t + step).await, write("new", t + step).await], [STORED, 503]);
+    }
     node.stop().await;
 }
 

@@ -18,6 +18,8 @@ use roaring::RoaringBitmap;
 const WRITTEN_MINUTES: u16 = 5;
 /// The shorter period for a series with a single sample, which often never gets a second one.
 const SINGLE_SAMPLE_WRITTEN_MINUTES: u16 = 1;
+/// The age that is given to a series which must not count.
+const IDLE_FOR_WEEKS: u16 = u16::MAX / 2;
 
 #[derive(Debug, Default)]
 pub(super) struct ActiveSeriesCounts {
@@ -44,18 +46,25 @@ impl ActiveSeriesCounts {
     /// Counts a new series as idle for weeks, and returns the minute of its last sample.
     pub(super) fn add_idle(&mut self, id: u32, minute: u16) -> u16 {
         self.idle.insert(id);
-        minute.wrapping_sub(u16::MAX / 2)
+        minute.wrapping_sub(IDLE_FOR_WEEKS)
+    }
+
+    /// Takes a series out of the counts.
+    fn remove(&mut self, idle_minutes: u16) {
+        // The last count has already left out series that were idle for longer.
+        if idle_minutes <= self.idle_timeout.unwrap_or(IDLE_FOR_WEEKS - 1) {
+            self.active = self.active.saturating_sub(1);
+        }
+        if idle_minutes <= WRITTEN_MINUTES {
+            self.written = self.written.saturating_sub(1);
+        }
     }
 
     /// Records that a series is retired `idle_minutes` after its last sample. Call [`Self::finish_retiring`] after the
     /// last series.
     pub(super) fn retire(&mut self, hash: u64, last_sample_minute: u16, idle_minutes: u16) {
-        // The last count has already left out series that were idle for longer.
-        if self.idle_timeout.is_none_or(|timeout| idle_minutes <= timeout) {
-            self.active = self.active.saturating_sub(1);
-        }
+        self.remove(idle_minutes);
         if idle_minutes <= WRITTEN_MINUTES {
-            self.written = self.written.saturating_sub(1);
             self.retired.add(hash, last_sample_minute);
         }
     }
@@ -149,6 +158,17 @@ impl Head {
     pub fn knows_hash(&self, tenant: &TenantId, hash: u64) -> bool {
         let has_hash = |id| self.series_by_id(id).is_some_and(|series| series.hash == hash);
         self.by_labels.find_exact(hash, has_hash).is_some() || self.is_recently_retired(tenant, hash)
+    }
+
+    /// Stops counting a series whose samples go to another head from now on.
+    pub fn release(&mut self, tenant: &TenantId, hash: u64) {
+        let has_hash = |id| self.series_by_id(id).is_some_and(|series| series.hash == hash);
+        let slot = self.by_labels.find_exact(hash, has_hash).and_then(|id| self.ids.get(id));
+        let Some(tenant) = self.tenant(tenant) else { return };
+        let activity = &mut self.tenants[tenant.0 as usize].activity;
+        let Some(series) = slot.and_then(|slot| self.slab.get_mut(slot)) else { return activity.retired.remove(hash) };
+        activity.remove(self.minute.wrapping_sub(series.last_sample_minute));
+        series.last_sample_minute = activity.add_idle(series.id, self.minute);
     }
 
     /// Number of series being written, over all tenants. A flush does not free them: their next sample

@@ -141,15 +141,13 @@ impl SeriesQuotas {
 
     /// The active series of each group in this node's replicas.
     pub(super) fn count_groups(&self, tenant: &TenantId, groups: &[SeriesGroup]) -> Vec<GroupReply> {
-        let (shards, limits) = (self.shards.all(), self.groups.config.limits_of(tenant));
+        let (shards, limits) = (self.shards.counting_states(), self.groups.config.limits_of(tenant));
         let sets = Vec::from_iter(limits.limits_per_label_set.iter().map(|entry| Labels::from_pairs(&entry.label_set)));
         let sets = Vec::from_iter(sets.iter().map(Labels::canonical).filter(|set| !set.is_empty()));
         Vec::from_iter(groups.iter().map(|group| {
             let (with, without) = if group.key == REST { ("", &sets[..]) } else { (&*group.key, &[][..]) };
-            let counts = shards.iter().filter_map(|shard| {
-                let state = shard.state.lock_read();
-                (!state.ledger.sealed).then(|| (shard.group.id().0, state.head.active_with(tenant, with, without)))
-            });
+            let counts =
+                shards.iter().map(|(id, state)| (id.0, state.lock_read().head.active_with(tenant, with, without)));
             GroupReply { by_shard: counts.collect(), ..GroupReply::default() }
         }))
     }

@@ -1,23 +1,30 @@
-//! Recognises series that *move*: a new epoch sends them to a shard that does not know them yet. They are not new, so
-//! the series limit must not reject them.
+//! Hands series over between epochs. A series *moves* when a new epoch sends it to a shard that does not know it yet.
 //!
-//! *Invariants:* a series is recognised while any running node has its sealed shard, and for five minutes after its
-//! last sample. A node of an older release recognises none.
+//! *Flow:* before any limit sees an unknown series, the shard's leader asks all nodes whether an earlier epoch had it.
+//! Those that had it stop counting it, and the leader counts it instead.
+//!
+//! *Invariants:* a series that moves is never new, and counts once: in its old shard until it has moved. It is
+//! recognised while any running node has that shard, and for five minutes after its last sample. A node that has missed
+//! the question counts it for as long, which can only hold back series that are new.
 //!
 //! *Not here:* granting quota for new series (`series_quota`).
 
 use super::series_quota::SeriesQuotas;
-use crate::model::TenantId;
+use crate::model::{Epoch, TenantId};
 use crate::proto::v1::QuotaRequest;
 
 impl SeriesQuotas {
-    /// Returns those of `hashes` that any node had in an earlier epoch. Asks no node unless an epoch began recently.
-    pub(crate) async fn moved_series(&self, tenant: &TenantId, hashes: Vec<u64>) -> Vec<u64> {
-        if !self.shards.is_epoch_recent(&self.views.current().epochs) {
-            return Vec::new();
+    /// Returns those of `hashes` that move to the epoch `to`. Asks no node unless an epoch began recently.
+    pub(crate) async fn take_over(&self, tenant: &TenantId, hashes: impl Iterator<Item = u64>, to: Epoch) -> Vec<u64> {
+        let hashes = match self.shards.is_epoch_recent(&self.views.current().epochs) {
+            true => Vec::from_iter(hashes),
+            false => Vec::new(),
+        };
+        if hashes.is_empty() {
+            return hashes;
         }
-        let mut moved = self.shards.in_sealed_shards(tenant, &hashes);
-        let request = QuotaRequest { tenant: tenant.as_str().to_owned(), hashes, ..QuotaRequest::default() };
+        let mut moved = self.shards.hand_over(tenant, &hashes, to);
+        let request = QuotaRequest { tenant: tenant.to_string(), hashes, epoch: to.0, ..QuotaRequest::default() };
         let replies = self.poll(self.coordinators_of(tenant), request).await;
         moved.extend(replies.into_iter().flat_map(|(_, reply)| reply.moved));
         moved

@@ -61,6 +61,13 @@ impl SeriesBudget {
         ReserveGuard { budget: self, counts: self.counts.lock(), limit, hashes: Vec::new() }
     }
 
+    /// Reserves series that no limit may refuse.
+    pub(crate) fn reserve_all(self: &Arc<Self>, hashes: &[u64]) -> SeriesReservation {
+        let mut guard = self.reserve(0);
+        hashes.iter().for_each(|hash| _ = guard.try_reserve(*hash));
+        guard.finish()
+    }
+
     /// Waits until no other quota request of the tenant is in flight.
     pub async fn quota_lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.quota_lock.lock().await

@@ -30,12 +30,14 @@ use crate::env::durations::UNREACHABLE_AFTER;
 use crate::env::{Clock, LongLock};
 use crate::ingest::limits::group_quota::GroupQuotas;
 use crate::ingest::shard::ingester::Shard;
+use crate::ingest::shard::machine::SharedShard;
 use crate::ingest::shard::registry::Shards;
 use crate::meta::Views;
 use crate::model::cold::ColdSort;
-use crate::model::{NodeId, TenantId};
+use crate::model::{Epoch, NodeId, TenantId};
 use crate::peers::{PeerProbes, Peers};
 use crate::proto::v1::{GroupReply, QuotaReply, QuotaRequest, ReplicaSeries, SeriesGroup};
+use crate::raft::GroupId;
 
 /// Timeout of a request to the coordinator.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -165,8 +167,10 @@ impl SeriesQuotas {
 
     fn answer_poll(&self, tenant: &TenantId, poll: &QuotaRequest) -> QuotaReply {
         match poll.groups.is_empty() {
+            true if poll.hashes.is_empty() => self.local_usage(tenant),
             true => {
-                QuotaReply { moved: self.shards.in_sealed_shards(tenant, &poll.hashes), ..self.local_usage(tenant) }
+                let moved = self.shards.hand_over(tenant, &poll.hashes, Epoch(poll.epoch));
+                QuotaReply { moved, ..QuotaReply::default() }
             }
             false => QuotaReply { groups: self.count_groups(tenant, &poll.groups), ..QuotaReply::default() },
         }
@@ -252,13 +256,10 @@ impl SeriesQuotas {
     }
 
     fn local_usage(&self, tenant: &TenantId) -> QuotaReply {
-        let (shards, replicas) = (self.shards.all(), RefCell::new(Vec::<ReplicaSeries>::new()));
-        let count = |shard: &Arc<Shard>| {
-            let (group, is_leader) = (shard.group.id().0, shard.group.is_leader());
-            let state = shard.state.lock_read();
-            // A series moves to the next epoch only once its shard is sealed, so it counts once.
-            let series = if state.ledger.sealed { 0 } else { state.head.active_series(tenant) };
-            ReplicaSeries { group, series, is_leader }
+        let (shards, replicas) = (self.shards.counting_states(), RefCell::new(Vec::<ReplicaSeries>::new()));
+        let count = |(group, state): (&GroupId, &SharedShard)| {
+            let is_leader = self.shards.get(*group).is_some_and(|shard| shard.group.is_leader());
+            ReplicaSeries { group: group.0, series: state.lock_read().head.active_series(tenant), is_leader }
         };
         let (active, accounted) = self.budgets.of(tenant).count(|| {
             replicas.replace(shards.iter().map(count).collect());
@@ -277,7 +278,6 @@ mod tests {
     use super::*;
     use crate::env::clock::ManualClock;
     use crate::meta::{ClusterId, Command, Init, JoinDetails, MetaMachine, Node};
-    use crate::model::Epoch;
     use crate::peers::PeerProbe;
     use crate::proto::v1::SeriesClaim;
     use crate::raft::{ReplicaId, StateMachine};
@@ -377,7 +377,7 @@ mod tests {
         let other = state.nodes.keys().find(|node| **node != quotas.me).unwrap().0;
         for minute in 0..10 {
             let expected = if minute < 8 { vec![other] } else { Vec::new() };
-            assert_eq!(quotas.moved_series(&tenant, vec![0, other]).await, expected, "minute {minute}");
+            assert_eq!(quotas.take_over(&tenant, [0, other].into_iter(), Epoch(1)).await, expected, "minute {minute}");
             quotas.shards.age(&state.epochs);
         }
     }

@@ -14,6 +14,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use hashbrown::{HashMap, HashSet};
 
 use super::entry::{CARRY_EXEMPLARS_ENTRY, RowKind, SectionBuilder, SeriesRef, with_out_of_order_limit};
@@ -412,11 +413,18 @@ async fn reserve_new_series(
     resolved: &mut Vec<(u32, SeriesRef)>,
     outcome: &mut WriteOutcome,
 ) -> SeriesReservation {
+    let hash = |index: &u32| request.batch.series[*index as usize].hash;
+    let is_history = section.kind == RowKind::History;
+    let quotas = request.quotas.filter(|_| !is_history);
+    // Series that a flush has just retired, or that come from an earlier epoch, are not new.
     let already_counted = &mut shard.recently_retired(request, unknown);
+    let moved =
+        OptionFuture::from(quotas.map(|it| it.take_over(request.tenant, unknown.iter().map(hash), shard.epoch))).await;
+    let moved = request.budget.reserve_all(&moved.unwrap_or_default());
+    already_counted.extend(moved.hashes());
     if !request.accepts_new_series {
-        // Series that a flush just retired do not count as new.
-        let is_counted = |index: &u32| already_counted.contains(&request.batch.series[*index as usize].hash);
-        let (retired_rows, new_rows): (Vec<u32>, Vec<u32>) = unknown.iter().copied().partition(is_counted);
+        let (known, new_rows): (Vec<u32>, Vec<u32>) =
+            unknown.iter().partition(|it| already_counted.contains(&hash(it)));
         for index in new_rows {
             let row = &request.batch.series[index as usize];
             let samples = (row.samples.len() + row.histograms.len()) as u64;
@@ -425,19 +433,11 @@ async fn reserve_new_series(
                 format!("heads have reached head.max_memory_bytes or memory_limit_bytes, cannot create the new series {series}")
             });
         }
-        return declare_new_series(
-            request,
-            request.budget.reserve(0),
-            (&retired_rows, already_counted),
-            section,
-            resolved,
-            outcome,
-        );
+        let guard = request.budget.reserve(0);
+        return declare_new_series(request, guard, (&known, already_counted), section, resolved, outcome).merge(moved);
     }
-    let hash = |index: &u32| request.batch.series[*index as usize].hash;
-    let is_history = section.kind == RowKind::History;
     already_counted.extend(unknown.iter().filter(|_| is_history).map(hash));
-    let Some(quotas) = request.quotas.filter(|_| !is_history) else {
+    let Some(quotas) = quotas else {
         let guard = request.budget.reserve(request.series_limit);
         return declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome);
     };
@@ -453,7 +453,6 @@ async fn reserve_new_series(
     already_counted.extend(reserved.hashes());
     let unknown = &mut unknown.to_vec();
     for Refusal { key, reason, hashes } in refusals {
-        already_counted.extend(quotas.moved_series(request.tenant, hashes.iter().copied().collect()).await);
         let is_refused = |hash: u64| hashes.contains(&hash) && !already_counted.contains(&hash);
         let samples = new.iter().filter(|row| is_refused(row.hash)).map(|row| row.samples.len() + row.histograms.len());
         if let samples @ 1.. = samples.sum::<usize>() as u64 {
@@ -464,8 +463,7 @@ async fn reserve_new_series(
     }
     let guard = request.budget.reserve(request.series_limit);
     declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome)
-        .merge(shared)
-        .merge(reserved)
+        .merge(moved.merge(shared).merge(reserved))
 }
 
 /// Reserves each new series and declares it in the section. Series over the limit are rejected. Series whose hash is

@@ -5,9 +5,11 @@
 //!
 //! *Not here:* which shards belong on this node (`meta::placement`), starting and stopping them (`node`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use hashbrown::HashSet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -16,7 +18,7 @@ use super::machine::SharedShard;
 use crate::env::LongLock;
 use crate::ingest::stranded::StrandedHead;
 use crate::memory::Memory;
-use crate::meta::{self, ShardMap};
+use crate::meta::{self, ShardMap, shard_of_group};
 use crate::model::{Epoch, TenantId};
 use crate::raft::GroupId;
 
@@ -38,7 +40,9 @@ pub struct Shards {
 #[derive(Default)]
 struct EarlierEpochs {
     /// The removed replicas of sealed shards.
-    removed: Vec<SharedShard>,
+    removed: Vec<(GroupId, SharedShard)>,
+    /// The hashes of the series that have been handed over. Their append may fail, and then asks again.
+    moved: HashSet<u64>,
     /// The newest epoch at the last call of [`Shards::age`].
     newest: Option<Epoch>,
     minutes_left: u8,
@@ -108,7 +112,7 @@ impl Shards {
             state.ledger.sealed && state.head.stats().series == 0
         };
         let state = self.get(group).map(|shard| Arc::clone(&shard.state)).filter(is_worth_keeping);
-        self.earlier.lock().removed.extend(state);
+        self.earlier.lock().removed.extend(state.map(|state| (group, state)));
         self.list.rcu(|all| all.iter().filter(|shard| shard.group.id() != group).cloned().collect::<Vec<_>>());
     }
 
@@ -129,16 +133,33 @@ impl Shards {
         self.totals_announced.notified().await;
     }
 
-    /// Those of `hashes` that belong to series of a tenant in sealed shards, which may have been removed.
-    pub(crate) fn in_sealed_shards(&self, tenant: &TenantId, hashes: &[u64]) -> Vec<u64> {
+    /// The state of each replica that may count series, also of the removed ones.
+    pub(crate) fn counting_states(&self) -> BTreeMap<GroupId, SharedShard> {
         // A removed replica is added to `removed` first, so this order misses none.
-        let mut states: Vec<SharedShard> = self.all().iter().map(|shard| Arc::clone(&shard.state)).collect();
-        states.extend_from_slice(&self.earlier.lock().removed);
-        let mut found = Vec::new();
-        for state in states.iter().map(|state| state.lock_read()).filter(|state| state.ledger.sealed) {
-            found.extend(hashes.iter().filter(|hash| state.head.knows_hash(tenant, **hash)));
+        let mut states = BTreeMap::from_iter(self.all().iter().map(|it| (it.group.id(), Arc::clone(&it.state))));
+        states.extend(self.earlier.lock().removed.iter().cloned());
+        states
+    }
+
+    /// Hands series over to a shard of the epoch `to`: earlier shards stop counting them. Returns those that they had.
+    pub(crate) fn hand_over(&self, tenant: &TenantId, hashes: &[u64], to: Epoch) -> Vec<u64> {
+        for (group, state) in self.counting_states() {
+            // A follower may not have applied the seal yet, and a node of an earlier release names no epoch.
+            let has_ended = shard_of_group(group).is_some_and(|(epoch, _)| epoch < to);
+            let known = {
+                let state = state.lock_read();
+                let candidates = if has_ended || state.ledger.sealed { hashes } else { &[] };
+                Vec::from_iter(candidates.iter().filter(|hash| state.head.knows_hash(tenant, **hash)))
+            };
+            if !known.is_empty() {
+                // Before the head forgets them, so that a concurrent request finds them in one place.
+                self.earlier.lock().moved.extend(known.iter().copied());
+                let head = &mut state.lock_write().head;
+                known.into_iter().for_each(|hash| head.release(tenant, *hash));
+            }
         }
-        found
+        let earlier = self.earlier.lock();
+        Vec::from_iter(hashes.iter().copied().filter(|hash| earlier.moved.contains(hash)))
     }
 
     /// Whether an earlier epoch than the newest of the `live` ones may have existed in the last minutes.
@@ -155,7 +176,7 @@ impl Shards {
             if earlier.has_changed(live) { REMEMBERED_MINUTES } else { earlier.minutes_left.saturating_sub(1) };
         earlier.newest = live.last().map(|map| map.epoch);
         if earlier.minutes_left == 0 {
-            earlier.removed = Vec::new();
+            (earlier.removed, earlier.moved) = Default::default();
         }
     }
 }
