@@ -7,7 +7,7 @@
 
 use super::wire::{FIXED64, LEN, ProtoReader, VARINT, WireErrorKind, WireResult, tag};
 use crate::model::histogram::side::{self, coarser, steps};
-use crate::model::{Histogram, ResetHint, Span};
+use crate::model::{Histogram, ResetHint, Span, is_stale};
 
 /// All integers up to this value are exact as `f64`.
 pub(super) const MAX_EXACT_COUNT: u64 = 1 << 53;
@@ -143,6 +143,11 @@ impl HistogramReader {
 
     /// Validates and returns the parsed histogram. The error describes the inconsistency.
     pub(super) fn build(&self) -> Result<Histogram, String> {
+        let (integer, reset_hint) = (!self.is_float, ResetHint::from_u8(self.reset_hint.min(255) as u8));
+        // The other fields of a stale marker mean nothing. The OpenTelemetry Collector repeats the marker in the count.
+        if is_stale(self.sum) {
+            return Ok(Histogram { integer, reset_hint, sum: self.sum, ..Histogram::default() });
+        }
         let exact = |what: &str, n: u64| match n {
             0..=MAX_EXACT_COUNT => Ok(n as f64),
             _ => Err(format!("{what} of {n} is above 2^53")),
@@ -158,9 +163,9 @@ impl HistogramReader {
             0
         };
         let mut histogram = Histogram {
-            integer: !self.is_float,
+            integer,
             schema: if reduction_steps > 0 { MAX_STORED_SCHEMA } else { self.schema },
-            reset_hint: ResetHint::from_u8(self.reset_hint.min(255) as u8),
+            reset_hint,
             zero_threshold: self.zero_threshold,
             zero_count,
             count,

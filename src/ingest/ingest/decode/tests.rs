@@ -368,6 +368,20 @@ fn inconsistent_histograms_are_rejected_individually() {
 }
 
 #[test]
+fn only_a_stale_marker_may_have_the_marker_as_its_count() {
+    use v1::histogram::Count::{CountFloat, CountInt};
+    for count in [CountInt(stale_nan().to_bits()), CountFloat(stale_nan())] {
+        let with_sum = |sum| v1::Histogram { count: Some(count), sum, ..Default::default() };
+        let mut time_series = series(&[("__name__", "h")], &[]);
+        time_series.histograms = vec![with_sum(f64::NAN), with_sum(stale_nan())];
+        let decoder = decode(WriteProtocol::V1, &request(vec![time_series])).unwrap();
+        assert_eq!(decoder.rejected.count(Reason::NativeHistogramInvalid), 1);
+        let marker = &decoder.batch.histograms[0].h;
+        assert!(marker.is_stale() && marker.count == 0.0 && marker.validate().is_ok(), "{marker:?}");
+    }
+}
+
+#[test]
 fn finer_histogram_schemas_are_reduced_to_the_stored_schema() {
     let (mut fine, _) = integer_histogram(1, &[1, 2, 4, 8], 1.0);
     fine.positive_spans = vec![v1::BucketSpan { offset: -1, length: 4 }];

@@ -4,7 +4,7 @@
 //!
 //! *Not here:* framing and compression (`segment`), what the items do (`replay`).
 
-use crate::model::{Histogram, ResetHint, Span, TimeRange};
+use crate::model::{Histogram, ResetHint, Span, TimeRange, is_stale};
 use crate::transfer::tsdb::codes::Decoded;
 use crate::transfer::tsdb::file::Fields;
 
@@ -136,7 +136,8 @@ fn value<'a>(kind: u8, fields: &mut Fields<'a>) -> Option<Value<'a>> {
 /// The result is not validated.
 pub(super) fn histogram(fields: &mut Fields<'_>, integer: bool) -> Option<Histogram> {
     let exact = |n: u64| (n <= MAX_COUNT).then_some(n as f64);
-    let count = |fields: &mut Fields<'_>| if integer { exact(fields.uvarint()?) } else { float(fields) };
+    // The inner `None` is a count that is too large.
+    let count = |fields: &mut Fields<'_>| if integer { fields.uvarint().map(exact) } else { float(fields).map(Some) };
     let span = |fields: &mut Fields<'_>| {
         Some(Span { offset: fields.varint()?.try_into().ok()?, length: fields.uvarint()?.try_into().ok()? })
     };
@@ -149,18 +150,23 @@ pub(super) fn histogram(fields: &mut Fields<'_>, integer: bool) -> Option<Histog
         if integer { list(fields, from_delta) } else { list(fields, float) }
     };
     // The fields are read in this order.
+    let reset_hint = match ResetHint::from_u8(u8::from_be_bytes(fields.array()?)) {
+        // The sender's previous sample need not be the one before this in the result.
+        ResetHint::Reset | ResetHint::NotReset => ResetHint::Unknown,
+        hint => hint,
+    };
+    let (schema, zero_threshold) = (fields.varint()?.try_into().ok()?, float(fields)?);
+    let (zero_count, count, sum) = (count(fields)?, count(fields)?, float(fields)?);
+    // The counts of a stale marker mean nothing. The OpenTelemetry Collector repeats the marker there.
+    let (zero_count, count) = if is_stale(sum) { (0.0, 0.0) } else { (zero_count?, count?) };
     let mut h = Histogram {
         integer,
-        reset_hint: match ResetHint::from_u8(u8::from_be_bytes(fields.array()?)) {
-            // The sender's previous sample need not be the one before this in the result.
-            ResetHint::Reset | ResetHint::NotReset => ResetHint::Unknown,
-            hint => hint,
-        },
-        schema: fields.varint()?.try_into().ok()?,
-        zero_threshold: float(fields)?,
-        zero_count: count(fields)?,
-        count: count(fields)?,
-        sum: float(fields)?,
+        reset_hint,
+        schema,
+        zero_threshold,
+        zero_count,
+        count,
+        sum,
         positive_spans: list(fields, span)?,
         negative_spans: list(fields, span)?,
         positive: buckets(fields)?,

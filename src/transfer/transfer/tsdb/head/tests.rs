@@ -11,7 +11,7 @@ use crate::chunk::bits::{push_varint, push_zigzag};
 use crate::chunk::prometheus::PrometheusEncoder;
 use crate::memory::Need;
 use crate::memory::testing::with_room;
-use crate::model::{Labels, TimeRange};
+use crate::model::{Labels, STALE_NAN_BITS, TimeRange};
 use crate::transfer::Series;
 use crate::transfer::tsdb::Subset;
 
@@ -198,5 +198,21 @@ fn every_type_of_sample_is_read() {
         let shape =
             samples.histogram(3).map(|h| (h.integer, i64::from(h.schema), h.positive.clone(), h.custom_values.len()));
         assert_eq!(shape, (kind != 11).then(|| (is_integer, schema, vec![3.0, 1.0], usize::from(schema == -53))));
+    }
+}
+
+#[test]
+fn only_a_stale_marker_may_have_the_marker_as_its_count() {
+    let mut as_integer = vec![0];
+    push_varint(&mut as_integer, STALE_NAN_BITS);
+    let as_float = [0, STALE_NAN_BITS].map(u64::to_be_bytes).concat();
+    for (kind, counts) in [(7, as_integer), (8, as_float)] {
+        for (sum, is_marker) in [(STALE_NAN_BITS, true), (f64::NAN.to_bits(), false)] {
+            let base = [1u64, 10].map(u64::to_be_bytes).concat();
+            let record = [vec![kind], base, vec![0; 12], counts.clone(), sum.to_be_bytes().into(), vec![0; 4]].concat();
+            let (found, damage) = read(&[("wal/0", segment(0, &[series(1, "a"), floats(1, [(5, 1.0)]), record]))], 0);
+            let last = found[0].samples.histogram(found[0].samples.len() - 1);
+            assert_eq!((last.is_some_and(|h| h.is_stale()), damage.is_empty()), (is_marker, is_marker), "{damage}");
+        }
     }
 }
