@@ -366,13 +366,6 @@ groups:
         annotations:
           summary: "relabelling makes different series equal"
           runbook_url: "{{ $externalURL }}/runbook#metrolithseriesmerged"
-      - alert: MetrolithSeriesShared
-        expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="series_shared"}) == 1
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "several senders write one series, so its rates are wrong"
-          runbook_url: "{{ $externalURL }}/runbook#metrolithseriesshared"
       - alert: MetrolithTargetsDown
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="targets_down"}) == 1
         for: 10m

@@ -46,6 +46,7 @@ mod restoring;
 mod retention;
 mod rollups;
 mod rule_sources;
+mod senders;
 mod series_limits;
 mod session;
 mod small_tenants;

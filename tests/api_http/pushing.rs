@@ -76,30 +76,22 @@ async fn rare_deltas_have_the_rates_of_cumulative_points() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn senders_that_share_a_series_are_told_the_setting_that_parts_them() {
+async fn replicas_are_kept_apart_or_all_but_one_are_told_what_they_lack() {
     let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
     let node = node_with(dir.path(), documented("One instance for each sender", "yaml")).await;
-    for (name, attribute, is_shared) in [("mixed", "other", true), ("apart", "host.name", false)] {
+    for (name, attribute, rate) in
+        [("equal", None, 1.0), ("hashed", Some("other"), 3.0), ("named", Some("host.name"), 3.0)]
+    {
         let mut said = String::new();
         for n in 0..30 {
-            let (start, t) = (now - (100 + n % 3) * MINUTE, now - (30 - n) * 10_000);
-            said += &export(
-                &node,
-                TENANT,
-                &[(attribute, &(n % 3).to_string())],
-                &sum(name, CUMULATIVE, vec![point(start, t, (t - start) / 1000)]),
-            )
-            .await;
+            let (start, t, replica) = (now - (100 - n % 3) * MINUTE, now - (30 - n) * 10_000, (n % 3).to_string());
+            let metric = sum(name, CUMULATIVE, vec![point(start, t, (t - start) / 1000)]);
+            said += &export(&node, TENANT, attribute.map(|key| (key, &*replica)).as_slice(), &metric).await;
         }
-        assert_eq!(said.contains("otlp.instance_from_attributes"), is_shared, "{said}");
+        assert_eq!(said.contains("service.instance.id"), attribute.is_none(), "{said}");
+        assert_eq!(values(&node, &format!("round(sum(rate({name}_total[2m])))"), now).await, [rate], "{name}");
     }
-    assert_eq!(values(&node, "round(sum(rate(apart_total{instance=~'0|1|2'}[2m])))", now).await, [3.0]);
-    let reported = async {
-        while !node.get("/api/v1/cluster").await.body.contains("write mixed_total") {
-            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(180), reported).await.unwrap();
+    assert_eq!(values(&node, "count(named_total{instance=~'0|1|2'})", now).await, [3.0]);
     node.stop().await;
 }
 
@@ -134,7 +126,7 @@ async fn short_jobs_count_and_the_join_survives_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn success_means_stored() {
     let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
-    let settings = [("write.influx_bucket_label", "bucket"), ("limits.max_global_series_per_user", "10")];
+    let settings = [("write.influx_bucket_label", "store"), ("limits.max_global_series_per_user", "10")];
     let node = TestNode::start_with(dir.path(), &settings, &[]).await;
     let empty =
         json!({"name": "ratio", "gauge": {"dataPoints": [{"timeUnixNano": now * 1_000_000, "asDouble": null}]}});
@@ -158,6 +150,6 @@ async fn success_means_stored() {
         let reply = post(&node, TENANT, path, body).await;
         assert!(reply.status == status && reply.body.contains(text), "{path} {body}: {reply:?}");
     }
-    assert_eq!(values(&node, "ratio or m_f{bucket=~'a|b'}", now_ms()).await, [1.0, 2.0]);
+    assert_eq!(values(&node, "ratio or m_f{store=~'a|b'}", now_ms()).await, [1.0, 2.0]);
     node.stop().await;
 }

@@ -1,6 +1,6 @@
 //! The settings that change series, on every way into a node and every way out of it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -334,5 +334,42 @@ async fn the_label_of_a_gateway_keeps_pushed_groups_apart() {
     }
     let groups = node.data_as(None, "metrics", &[]).await;
     assert_eq!(json!(pairs_in(&groups, "labels")), json!([{"job": "j", "team": "a"}]));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn equal_alerts_of_different_tenants_leave_as_different_ones() {
+    let (dir, received) = (tempfile::tempdir().unwrap(), Received::default());
+    let address = serve(Arc::clone(&received), 0).await;
+    let group = |labels: Value| json!({"name": "g", "interval": "1s", "rules": [{"alert": "A", "expr": "vector(1)", "labels": labels}]});
+    let (file, mut about_b) = (dir.path().join("rules.yml"), group(json!({"__tenant_id__": "b"})));
+    about_b["source_tenants"] = json!(["b"]);
+    std::fs::write(&file, json!({"groups": [about_b]}).to_string()).unwrap();
+    let copy = json!({"source_labels": ["__tenant_id__"], "regex": "(copied)", "target_label": "tenant"});
+    let config = json!({
+        "rule_files": [file],
+        "rule_files_tenant": "a",
+        "builtin_alerts": false,
+        "alerting": {"alert_relabel_configs": [copy], "alertmanagers": [{"static_configs": [{"targets": [address]}]}]},
+    });
+    let node = start(dir.path(), &config).await;
+    for tenant in ["anonymous", "a", "copied"] {
+        node.set_rule_group(tenant, &group(json!({})).to_string()).await;
+    }
+    node.set_rule_group("b", &group(json!({"__rule_tenant_id__": "a"})).to_string()).await;
+    let expected = [
+        json!({"alertname": "A"}),
+        json!({"alertname": "A", "__tenant_id__": "a"}),
+        json!({"alertname": "A", "__tenant_id__": "b"}),
+        json!({"alertname": "A", "__tenant_id__": "b", "__rule_tenant_id__": "a"}),
+        json!({"alertname": "A", "tenant": "copied"}),
+    ];
+    let sent = || BTreeSet::from_iter(received.lock().values().flatten().cloned());
+    for _ in 0..1200 {
+        if sent().len() < expected.len() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+    assert_eq!(sent(), expected.map(|labels| serde_json::from_value::<Pairs>(labels).unwrap()).into());
     node.stop().await;
 }

@@ -320,16 +320,11 @@ async fn sighup_does_not_terminate_a_starting_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_warns_of_an_open_web_configuration_and_of_an_ignored_tenant_header() {
+async fn a_node_warns_of_an_open_web_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("web.yml");
     std::fs::write(&file, "http_server_config: {http2: true}\n# basic_auth_users:\n#   alice: hash\n").unwrap();
     let node = Setup::new(dir.path()).flag("shards", "1").flag("web-config-file", file.to_str().unwrap()).start().await;
     let warnings = |text| node.program.log().lines().filter(|l| l.contains("level=warn") && l.contains(text)).count();
     assert_eq!(warnings("HTTP authentication is off"), 1);
-    let both = [("THANOS-TENANT", "a"), ("X-Scope-OrgID", "a")];
-    for (headers, expected) in [(&both[..], 0), (&both[..1], 1), (&both[..1], 1)] {
-        assert_eq!(node.api.post("/api/v1/labels", headers, Vec::new()).await.unwrap().0, 200);
-        assert_eq!(warnings("ignored the header THANOS-TENANT of 127.0.0.1"), expected);
-    }
 }

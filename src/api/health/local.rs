@@ -99,9 +99,6 @@ impl LocalChecks {
         present.extend(leaders(&state, &groups).into_iter().chain(replication(&state, ingest.config.replication)));
         present.extend(self.other_secrets(&state, &name).or_else(|| self.open_port(&state)));
         present.extend(super::recovery::removed_history(&self.sources));
-        present.extend(ingest.shared_series().map(|series| {
-            Problem::new(&kinds::SERIES_SHARED, format!("Several senders write {series}, so its rates are wrong."))
-        }));
         let mut findings = self.sources.findings_with(present);
         findings.extend(meta.peers.health().findings().into_iter().filter(|it| it.kind == kinds::WORK_STOPPED.name));
         HealthReport {

@@ -209,6 +209,11 @@ pub const RESTRICTIONS: u32 = 15;
 #[doc(hidden)]
 pub const TENANT_DRILLS: u32 = 15;
 
+/// Series and alerts get labels that tell their senders apart, and shards refuse the second sender of an OTLP series.
+/// If nodes began one by one, a sender would alternate between two series, and count twice in a sum.
+#[doc(hidden)]
+pub const DISTINCT_SENDERS: u32 = 15;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

@@ -17,13 +17,14 @@ with_defaults! {
         /// Exceptions to `promote_all_resource_attributes`.
         #[serde(deserialize_with = "attribute_names")]
         #[doc(hidden)] pub ignore_resource_attributes: Vec<String>,
-        /// The resource attributes that make `instance` where `service.instance.id` is missing.
+        /// The resource attributes that make `instance` where `service.instance.id` is missing. Without any of them,
+        /// it is made of the whole resource.
         #[serde(deserialize_with = "attribute_names")]
         #[doc(hidden)] pub instance_from_attributes: Vec<String>,
         /// Whether `target_info` also has the attributes that `job` and `instance` are made of.
         #[doc(hidden)] pub keep_identifying_resource_attributes: bool,
-        /// Whether series get `otel_scope_*` labels.
-        #[doc(hidden)] pub promote_scope_metadata: bool,
+        /// Whether series get `otel_scope_*` labels. `None` means yes, once all nodes of the cluster would add them.
+        #[doc(hidden)] pub promote_scope_metadata: Option<bool>,
         /// Whether histograms with explicit bounds become native histograms with custom buckets.
         #[doc(hidden)] pub convert_histograms_to_nhcb: bool,
         /// Whether a label name that begins with a single underscore gets the prefix `key`.

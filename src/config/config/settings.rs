@@ -51,7 +51,7 @@ section! {
         /// `--web.config.file`. Changes take effect within seconds.
         web_config_file: String = String::new();
         /// A second request header that names the tenant, such as `THANOS-TENANT`. If a request also has
-        /// `X-Scope-OrgID`, the two must agree.
+        /// `X-Scope-OrgID`, the two must agree. Unless it is named here, `THANOS-TENANT` becomes the label `tenant_id`.
         tenant_header: String = String::new();
         /// URL at which browsers reach this node when a proxy rewrites the host, for example
         /// `https://metrics.example.com/`. Alerts link to it, or, if it is empty, to the node that evaluated their
@@ -233,7 +233,7 @@ section! {
         timeout: Duration = secs(10), within Duration::from_millis(100), hours(1);
         /// Whether the field `value` of an Influx line is stored under the name of its measurement, without `_value`.
         influx_bare_value: bool = false;
-        /// The label that gets the `bucket` of an InfluxDB 2 write. Empty: all buckets share their series.
+        /// The label that gets the `bucket` of an InfluxDB 2 write. Empty means `bucket`.
         influx_bucket_label: String = String::new();
     }
 }

@@ -21,8 +21,6 @@
 //! are independent of each other.
 
 #[doc(hidden)]
-pub mod advice;
-#[doc(hidden)]
 pub mod backfill;
 mod backlog;
 #[doc(hidden)]
@@ -66,6 +64,8 @@ pub mod stranded;
 pub(crate) mod stuck;
 #[doc(hidden)]
 pub mod synthetic;
+#[doc(hidden)]
+pub mod thanos;
 #[doc(hidden)]
 pub mod unstored;
 #[doc(hidden)]

@@ -58,10 +58,12 @@ pub enum Reason {
     HeadFull,
     /// A new HA cluster while the tenant is at its limit of them.
     TooManyHaClusters,
+    /// Another OTLP sender writes the same series.
+    SecondSender,
 }
 
 impl Reason {
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::LabelInvalid,
         Self::DuplicateLabelNames,
         Self::LabelSetTooLong,
@@ -79,6 +81,7 @@ impl Reason {
         Self::SampleOutOfOrder,
         Self::HeadFull,
         Self::TooManyHaClusters,
+        Self::SecondSender,
     ];
 
     /// Value of the metric label `reason` (Mimir's, where it has one).
@@ -101,6 +104,7 @@ impl Reason {
             Self::SampleOutOfOrder => "sample_out_of_order",
             Self::HeadFull => "head_full",
             Self::TooManyHaClusters => "too_many_ha_clusters",
+            Self::SecondSender => "second_sender",
         }
     }
 
@@ -129,6 +133,7 @@ impl Reason {
             Self::SampleOutOfOrder => "err-mimir-sample-out-of-order",
             Self::HeadFull => "err-metrolith-head-full",
             Self::TooManyHaClusters => "err-mimir-tenant-too-many-ha-clusters",
+            Self::SecondSender => "err-metrolith-second-sender",
         }
     }
 

@@ -164,16 +164,25 @@ impl Ingest {
         Ok(())
     }
 
-    /// Tells the shards whether to send the samples on.
+    /// Whether all nodes know [`protocol::DISTINCT_SENDERS`].
+    #[doc(hidden)]
+    pub fn tells_senders_apart(&self) -> bool {
+        self.distributor.context.views.current().protocol_level() >= protocol::DISTINCT_SENDERS
+    }
+
+    /// Tells the shards whether to send the samples on, and whether to check their senders.
     fn row_kind(&self, origin: Origin, tenant: &TenantId) -> RowKind {
         // A drill queues nothing, or its results would be sent after a promotion.
         let may_send = || {
             let state = self.distributor.context.views.current();
             state.protocol_level() >= protocol::OUTBOX && state.withheld(tenant).is_none()
         };
+        let checks_senders = origin == Origin::Otlp && self.tells_senders_apart();
         match self.config.sent_of(tenant).filter(|_| may_send()) {
             Some(_) if matches!(origin, Origin::Scrape | Origin::TargetState | Origin::Rule) => RowKind::OwnSamples,
+            Some(Sent::All) if checks_senders => RowKind::MirroredOtlpSamples,
             Some(Sent::All) => RowKind::MirroredSamples,
+            Some(Sent::Own) | None if checks_senders => RowKind::OtlpSamples,
             Some(Sent::Own) | None => RowKind::Samples,
         }
     }
@@ -191,7 +200,7 @@ impl Ingest {
         let earlier_rejections = outcome.rejected.total();
         let (kind, max_age_ms) = match self.distributor.context.views.current().protocol_level() {
             protocol::TIMED_DELTAS.. => {
-                let kind = if sample_kind == RowKind::Samples { RowKind::TimedDeltas } else { RowKind::MirroredDeltas };
+                let kind = if sample_kind.is_sent_on() { RowKind::MirroredDeltas } else { RowKind::TimedDeltas };
                 (kind, max_lateness_ms(&self.config.limits_of(tenant)).min(MAX_DELTA_AGE_MS))
             }
             _ => (RowKind::Deltas, MAX_POINT_AGE_MS),

@@ -50,6 +50,8 @@ pub enum Verdict {
     UnknownSeries = 4,
     /// The head holds its maximum number of windows: retry after a flush.
     TooManyWindows = 5,
+    /// Another sender writes the series, see `senders`.
+    SecondSender = 6,
 }
 
 impl Head {
@@ -125,7 +127,6 @@ impl Head {
         }
         // `extra` holds the rarely used parts of a series: start timestamps, histograms and out-of-order samples.
         if start != 0 || series.extra.is_some() {
-            self.shared.observe(series, t, start);
             push_start(series, &mut self.series_bytes, start);
         }
         let (capacity, len) = (series.floats.heap_bytes(), series.floats.bytes());
@@ -162,7 +163,6 @@ impl Head {
             self.defer_late(late, window, LateSample::new((slot, row), (t, start), OooValue::Histogram(h)));
             return None;
         }
-        self.shared.observe(series, t, start);
         let fits_open_chunk = |e: &HistogramEncoder| e.bytes() < 2 * MAX_CHUNK_BYTES && e.accepts(&h);
         if series.window != window || !series.histograms().is_some_and(fits_open_chunk) {
             if late.may_reach_window_limit(&self.windows) {

@@ -31,7 +31,6 @@ use super::metadata::MetadataStore;
 use super::outbox::Outbox;
 use super::reduced::Reduced;
 use super::series::MemSeries;
-use super::shared::SharedSeries;
 use super::totals::Totals;
 use super::trash::BagId;
 use super::watermark::Watermark;
@@ -107,7 +106,6 @@ pub struct Head {
     pub outbox: Outbox,
     #[doc(hidden)]
     pub trash: BTreeMap<BagId, Bytes>,
-    pub(super) shared: SharedSeries,
     pub(super) reduced: Reduced,
     pub(super) next_id: u32,
     /// See `carriers`.
@@ -144,7 +142,6 @@ impl Head {
             totals: Totals::default(),
             outbox: Outbox::default(),
             trash: BTreeMap::new(),
-            shared: SharedSeries::default(),
             reduced: Reduced::default(),
             next_id: 1,
             carries_exemplars: false,

@@ -212,8 +212,6 @@ kinds! {
         "Remove the label at its source, drop the metric with `metric_relabel_configs`, or raise the limit.";
     SERIES_MERGED: "series_merged", WARNING, "MetrolithSeriesMerged",
         "Keep a label that tells the series apart: correct the tenant's `metric_relabel_configs` or `drop_labels`.";
-    SERIES_SHARED: "series_shared", WARNING, "MetrolithSeriesShared",
-        "Give each sender a `service.instance.id`, or set `otlp.instance_from_attributes`.";
     TARGETS_DOWN: "targets_down", WARNING, "MetrolithTargetsDown",
         "Read the errors on the page Targets, and repair the targets or remove them from the job.";
 }

@@ -64,7 +64,6 @@ const RULES: &[[&str; 3]] = &[
     ["samples_refused", "5m", "pushed samples are refused, and their sender drops them"],
     ["series_refused", "5m", "new series of a metric or a label set are refused"],
     ["series_merged", "5m", "relabelling makes different series equal"],
-    ["series_shared", "15m", "several senders write one series, so its rates are wrong"],
     ["targets_down", "10m", "over a tenth of the targets of a scrape job are down"],
 ];
 

@@ -22,6 +22,7 @@ use crate::alerting::replicated::open_alerts::Destination;
 use crate::alerting::replicated::owners::Owners;
 use crate::alerting::ruler::evaluation::RuleEvaluator;
 use crate::env::Clock;
+use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 
 pub(super) struct NotifyContext {
@@ -42,6 +43,11 @@ pub(super) struct NotifyContext {
 impl NotifyContext {
     pub(super) fn may_send(&self) -> bool {
         self.is_lone || self.liveness.has_recent_pulse()
+    }
+
+    /// Whether all nodes name an alert's tenant in its labels. Until then, each change of its sender would resolve it.
+    pub(super) fn names_tenants(&self) -> bool {
+        self.client.meta.views.current().protocol_level() >= protocol::DISTINCT_SENDERS
     }
 
     pub(super) fn withheld(&self, tenant: &TenantId) -> Option<&'static str> {

@@ -100,8 +100,8 @@ impl<'a> LoneNotifier<'a> {
             let (tenant, id) = &destination;
             let set = self.regular.settings().targets.alertmanagers(tenant).remove(id).map(|(_, set)| set);
             let alerts = self.context.own_alerts(tenant).into_iter();
-            let current =
-                HashSet::<Labels>::from_iter(alerts.filter_map(|it| set.as_ref()?.sent_labels(tenant, &it.labels)));
+            let sent_labels = |labels| set.as_ref()?.sent_labels(tenant, &labels, self.context.names_tenants());
+            let current = HashSet::<Labels>::from_iter(alerts.filter_map(|alert| sent_labels(alert.labels)));
             let is_current =
                 |labels: &str| Labels::from_canonical(labels).is_some_and(|labels| current.contains(&labels));
             let ended = Vec::from_iter(own.at(&destination).keys().filter(|labels| !is_current(labels)).cloned());

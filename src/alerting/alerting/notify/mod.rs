@@ -189,7 +189,7 @@ impl Notifier {
 
     /// The labels with which an alert reaches the built-in Alertmanager, or `None` if it does not.
     pub fn built_in_labels(&self, tenant: &TenantId, alert: &Labels) -> Option<Labels> {
-        self.settings().targets.local.as_ref()?.sent_labels(tenant, alert)
+        self.settings().targets.local.as_ref()?.sent_labels(tenant, alert, self.context.names_tenants())
     }
 
     /// The tenant that receives the alerts about nodes, unless they are turned off.

@@ -124,9 +124,9 @@ impl Queue {
 
     /// Sends until dropped, which is safe at any point.
     pub(super) async fn run(self: Arc<Self>, context: Arc<NotifyContext>) {
-        let set = Arc::clone(&self.state.lock().set);
+        let (set, names_tenants) = (Arc::clone(&self.state.lock().set), context.names_tenants());
         let (labels, orphans, expansions) = (HashMap::new(), BTreeMap::new(), JoinSet::new());
-        let mut sender = Sender { queue: self, context, set, labels, orphans, expansions };
+        let mut sender = Sender { queue: self, context, set, names_tenants, labels, orphans, expansions };
         loop {
             sender.wait_for_work().await;
             sender.work().await;
@@ -138,6 +138,7 @@ struct Sender {
     queue: Arc<Queue>,
     context: Arc<NotifyContext>,
     set: Arc<AlertmanagerSet>,
+    names_tenants: bool,
     /// Caches the relabelling of `set`.
     labels: HashMap<Labels, Option<Labels>>,
     /// When each orphan was found, by its canonical labels.
@@ -197,7 +198,7 @@ impl Sender {
     }
 
     fn sent_labels(&mut self, labels: &Labels) -> Option<Labels> {
-        let relabel = || self.set.sent_labels(&self.queue.destination.0, labels);
+        let relabel = || self.set.sent_labels(&self.queue.destination.0, labels, self.names_tenants);
         self.labels.entry(labels.clone()).or_insert_with(relabel).clone()
     }
 
@@ -218,9 +219,9 @@ impl Sender {
     /// Returns the orphans to give up on.
     fn audit(&mut self) -> Vec<String> {
         let (queue, context) = (Arc::clone(&self.queue), Arc::clone(&self.context));
-        let set = Arc::clone(&queue.state.lock().set);
-        if !Arc::ptr_eq(&self.set, &set) {
-            (self.set, self.labels) = (set, HashMap::new());
+        let (set, names_tenants) = (Arc::clone(&queue.state.lock().set), context.names_tenants());
+        if !Arc::ptr_eq(&self.set, &set) || self.names_tenants != names_tenants {
+            (self.set, self.names_tenants, self.labels) = (set, names_tenants, HashMap::new());
         }
         if context.is_lone {
             return Vec::new();

@@ -1,7 +1,8 @@
 //! Which Alertmanagers receive a tenant's alerts, and with which labels.
 //!
 //! *Invariants:* a tenant that some entry of `alertmanagers` names uses only those entries, and the built-in
-//! Alertmanager. An Alertmanager has the same id on all nodes, and keeps it when its HTTP settings change.
+//! Alertmanager. An Alertmanager has the same id on all nodes, and keeps it when its HTTP settings change. Alerts of two
+//! tenants reach an outside Alertmanager with different labels, unless relabelling removes the difference.
 //!
 //! *Not here:* sending (`queue`), requests (`http`).
 
@@ -24,6 +25,8 @@ use crate::model::cold::CollectTree;
 use crate::model::{Labels, LabelsBuilder, TENANT_LABEL, TenantId};
 use crate::relabel::Relabeller;
 
+/// The tenant of a rule whose alert has one of its `source_tenants` in [`TENANT_LABEL`].
+const RULE_TENANT_LABEL: &str = "__rule_tenant_id__";
 const SCHEME_LABEL: &str = "__scheme__";
 const PATH_LABEL: &str = "__alerts_path__";
 /// The queues are checked this often even if no Alertmanager comes or goes.
@@ -55,21 +58,34 @@ pub(super) struct AlertmanagerSet {
     external_labels: Labels,
     /// The rules for all entries, then its own.
     alert_relabeller: Relabeller,
+    /// The labels to which these rules copy the tenant.
+    tenant_copies: Vec<String>,
+    /// That one keeps tenants apart by itself.
+    is_built_in: bool,
     sources: Vec<Source>,
     urls: Mutex<Urls>,
 }
 
 impl AlertmanagerSet {
-    /// The labels with which an alert is sent, or `None` if relabelling drops it.
-    pub(super) fn sent_labels(&self, tenant: &TenantId, alert: &Labels) -> Option<Labels> {
-        let mut labels = self.external_labels.to_builder();
-        // Unless the alert has this label itself, it is for relabelling only.
+    /// The labels with which an alert is sent, or `None` if relabelling drops it. `names_tenants` says whether all
+    /// nodes name an alert's tenant to outside Alertmanagers, which know an alert by its labels alone.
+    pub(super) fn sent_labels(&self, tenant: &TenantId, alert: &Labels, names_tenants: bool) -> Option<Labels> {
+        let (mut labels, is_named) = (self.external_labels.to_builder(), names_tenants && !self.is_built_in);
         labels.set(TENANT_LABEL, tenant.as_str());
         for (name, value) in alert.iter() {
             labels.set(name, value);
         }
+        if is_named {
+            let is_foreign = labels.get(TENANT_LABEL) != tenant.as_str();
+            labels.remove(RULE_TENANT_LABEL);
+            if is_foreign {
+                labels.set(RULE_TENANT_LABEL, tenant.as_str());
+            }
+        }
         let is_kept = self.alert_relabeller.apply(&mut labels);
-        if !alert.has(TENANT_LABEL) {
+        let is_copied = self.tenant_copies.iter().any(|name| labels.get(name) == tenant.as_str());
+        let is_needed = is_named && !is_copied && *tenant != TenantId::anonymous();
+        if !is_needed && !alert.has(TENANT_LABEL) {
             labels.remove(TENANT_LABEL);
         }
         Some(labels.build()).filter(|labels| is_kept && !labels.is_empty())
@@ -154,21 +170,28 @@ impl Targets {
         discovery: &Discovery,
         local: Option<PostAlerts>,
     ) -> Result<Self, String> {
-        let set = |entry: &Alertmanagers, post: PostAlerts| -> Result<Arc<AlertmanagerSet>, String> {
+        let set = |entry: &Alertmanagers, post: PostAlerts, is_built_in| -> Result<Arc<AlertmanagerSet>, String> {
             let alert_rules = [&config.alerting.alert_relabel_configs[..], &entry.alert_relabel_configs[..]].concat();
+            let copying = alert_rules
+                .iter()
+                .filter(|rule| rule.source_labels == [TENANT_LABEL] && rule.target_label != TENANT_LABEL);
             Ok(Arc::new(AlertmanagerSet {
                 config: entry.clone(),
                 post,
                 target_relabeller: Relabeller::new(&entry.relabel_configs)?,
                 external_labels: Labels::from_pairs(&config.external_labels),
                 alert_relabeller: Relabeller::new(&alert_rules)?,
+                tenant_copies: copying.map(|rule| rule.target_label.clone()).collect(),
+                is_built_in,
                 sources: entry.sources().iter().map(|source| discovery.subscribe(source)).collect(),
                 urls: Mutex::default(),
             }))
         };
         let entries = config.alerting.alertmanagers.iter().enumerate();
         let sets = entries.map(|(at, entry)| {
-            connect(entry).and_then(|post| set(entry, post)).map_err(|reason| format!("alertmanagers[{at}]: {reason}"))
+            connect(entry)
+                .and_then(|post| set(entry, post, false))
+                .map_err(|reason| format!("alertmanagers[{at}]: {reason}"))
         });
         // A querier shares its settings with the other nodes, but often not their certificates and passwords.
         let is_needed = config.role_set.has(Role::Rule) || config.role_set.has(Role::Ingest);
@@ -180,7 +203,7 @@ impl Targets {
             _ => true,
         });
         let sets = sets.collect::<Result<_, String>>()?;
-        let local = local.map(|post| set(&Alertmanagers::default(), post)).transpose()?;
+        let local = local.map(|post| set(&Alertmanagers::default(), post, true)).transpose()?;
         if let Some(local) = &local {
             local.urls.lock().active.insert(LOCAL_URL.to_owned());
         }

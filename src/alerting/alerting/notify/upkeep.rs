@@ -124,7 +124,7 @@ impl<'a> Upkeep<'a> {
                 continue;
             }
             for (url, set) in targets.alertmanagers(to).into_values().filter(|(url, _)| url != LOCAL_URL) {
-                let Some(sent) = set.sent_labels(to, labels) else { continue };
+                let Some(sent) = set.sent_labels(to, labels, self.context.names_tenants()) else { continue };
                 let bare = Notification::new(AlertKey::Builtin(labels.clone()), sent, now, link.clone());
                 let payload = Notification { annotations: alert.annotations.clone(), ..bare }.payload(now);
                 let request = (set.post)(url, to.clone(), vec![payload]);

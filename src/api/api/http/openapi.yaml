@@ -373,8 +373,10 @@ paths:
       parameters: &influx_parameters
       - *p_tenant
       - {name: precision, in: query, description: Unit of the timestamps; by default their size tells it, schema: {enum: [ns, 'n', us, u, ms, s, m, h]}}
-      - {name: db, in: query, description: The label `db` of lines without such a tag, schema: {type: string}}
-      - {name: bucket, in: query, description: The value of the label that `write.influx_bucket_label` names, schema: {type: string}}
+      - {name: db, in: query, description: The label `db`, schema: {type: string}}
+      - {name: rp, in: query, description: The label `rp`, schema: {type: string}}
+      - {name: org, in: query, description: The label `org`, schema: {type: string}}
+      - {name: bucket, in: query, description: The label `bucket` or the one that `write.influx_bucket_label` names, schema: {type: string}}
       - {name: extra_label, in: query, description: '`name=value` for every series', schema: {type: array, items: {type: string}}}
       requestBody: &influx_lines {content: {text/plain: {schema: {type: string}}}}
       responses: &influx_replies

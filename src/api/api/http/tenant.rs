@@ -10,44 +10,27 @@
 //! *Not here:* tenant limits (`ingest::limits::admit`), patterns (`tenant_pattern`).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Request};
 use axum::http::HeaderName;
 use axum::http::request::Parts;
-use parking_lot::Mutex;
 
 use super::access::{Caller, check_all_tenants};
 use super::app::App;
 use super::audit;
 use super::reply::{ApiError, ErrorDetails};
-use super::request::{ClientAddress, MatchedTenants, TENANT_HEADER, invalid_tenant, named_tenant};
-use super::server::ThrottledWarning;
+use super::request::{MatchedTenants, TENANT_HEADER, invalid_tenant, named_tenant};
 use crate::model::TenantId;
-
-const THANOS_HEADER: HeaderName = HeaderName::from_static("thanos-tenant");
-/// Minimum interval between warnings about an ignored [`THANOS_HEADER`].
-const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Returns middleware that copies the header `second`, unless that is empty, to [`TENANT_HEADER`], so that the same
 /// checks apply to both.
 pub(super) fn merge_headers(second: &str) -> impl Fn(Request) -> Request + Clone + use<> {
     let second = second.parse::<HeaderName>().ok();
-    let warning = Arc::new(Mutex::new(ThrottledWarning::every(WARNING_INTERVAL)));
     move |mut request| {
-        let client = request.extensions().get::<ClientAddress>().copied();
         let headers = request.headers_mut();
         let values: Vec<_> = second.iter().flat_map(|name| headers.get_all(name)).cloned().collect();
         for value in values {
             headers.append(TENANT_HEADER, value);
-        }
-        if let Some(tenant) = headers.get(THANOS_HEADER)
-            && headers.get_all(TENANT_HEADER).iter().all(|used| used != tenant)
-        {
-            warning.lock().log(|| {
-                let client = client.map_or_else(|| "a client".to_owned(), |client| client.0.to_string());
-                format!("ignored the header THANOS-TENANT of {client}: set tenant_header to keep its tenants apart")
-            });
         }
         request
     }

@@ -179,5 +179,5 @@ fn a_reload_replaces_the_jobs_and_wakes_those_who_wait() {
     reload.apply();
     assert!(reloads.has_changed().unwrap());
     assert_eq!(live.reloaded().config.scraping.jobs[0].tenant, "t");
-    assert!(live.reloaded().config.otlp.promote_scope_metadata);
+    assert_eq!(live.reloaded().config.otlp.promote_scope_metadata, Some(true));
 }

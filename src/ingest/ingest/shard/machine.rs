@@ -324,16 +324,20 @@ impl ShardState {
                 refused.push((row, rejection));
             }
         };
-        let mut rows = 0..;
+        let (mut rows, checks_senders) = (0.., section.kind.refuses_second_senders());
         for (float, row) in section.floats().zip(&mut rows) {
             let (series, sample) = float?;
-            if let Some(verdict) = self.head.append_float_row(id(series), &sample, limit, (row, &mut late)) {
+            if checks_senders && self.head.is_of_second_sender(id(series), sample.t, sample.start) {
+                record(row, Verdict::SecondSender);
+            } else if let Some(verdict) = self.head.append_float_row(id(series), &sample, limit, (row, &mut late)) {
                 record(row, verdict);
             }
         }
         for (histogram, row) in section.histograms().zip(&mut rows) {
             let (series, sample) = histogram?;
-            if let Some(verdict) = self.head.append_histogram_row(id(series), sample, limit, (row, &mut late)) {
+            if checks_senders && self.head.is_of_second_sender(id(series), sample.t, sample.start) {
+                record(row, Verdict::SecondSender);
+            } else if let Some(verdict) = self.head.append_histogram_row(id(series), sample, limit, (row, &mut late)) {
                 record(row, verdict);
             }
         }

@@ -22,6 +22,8 @@ pub enum RowRejection {
     UnknownSeries = 3,
     /// The shard holds too many windows: propose again later.
     TooManyWindows = 4,
+    /// Another sender writes the series.
+    SecondSender = 5,
 }
 
 impl RowRejection {
@@ -34,11 +36,14 @@ impl RowRejection {
             Verdict::TooOld => Some(Self::TooOld),
             Verdict::UnknownSeries => Some(Self::UnknownSeries),
             Verdict::TooManyWindows => Some(Self::TooManyWindows),
+            Verdict::SecondSender => Some(Self::SecondSender),
         }
     }
 
     fn from_u8(n: u8) -> Option<Self> {
-        [Self::Conflict, Self::TooOld, Self::UnknownSeries, Self::TooManyWindows].into_iter().find(|r| *r as u8 == n)
+        [Self::Conflict, Self::TooOld, Self::UnknownSeries, Self::TooManyWindows, Self::SecondSender]
+            .into_iter()
+            .find(|r| *r as u8 == n)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The prefix that tells the kind of a section (`ingest/deltas/format.md`, `sending/format.md`).
+//! The prefix that tells the kind of a section (`format.md`, `ingest/deltas/format.md`, `sending/format.md`).
 //!
 //! *Invariants:* a section of samples starts with the length of its tenant, which is not 0. No tenant has a control
 //! character.
@@ -24,6 +24,10 @@ pub enum RowKind {
     MirroredDeltas,
     /// Samples of any age (`head::history`), from protocol level 14.
     History,
+    /// Samples of OTLP, which a series takes from one sender at a time (`head::senders`), from protocol level 15.
+    OtlpSamples,
+    /// The same, sent on to the destinations with `mirror`.
+    MirroredOtlpSamples,
 }
 
 impl RowKind {
@@ -35,6 +39,8 @@ impl RowKind {
             [1, 1, ..] => Self::OwnSamples,
             [1, 2, ..] => Self::MirroredSamples,
             [1, 3, ..] => Self::History,
+            [1, 4, ..] => Self::OtlpSamples,
+            [1, 5, ..] => Self::MirroredOtlpSamples,
             _ => Self::Samples,
         }
     }
@@ -43,8 +49,12 @@ impl RowKind {
         matches!(self, Self::Deltas | Self::TimedDeltas | Self::MirroredDeltas)
     }
 
-    pub(super) fn is_sent_on(self) -> bool {
-        !matches!(self, Self::Samples | Self::History)
+    pub(crate) fn is_sent_on(self) -> bool {
+        !matches!(self, Self::Samples | Self::History | Self::OtlpSamples)
+    }
+
+    pub(super) fn refuses_second_senders(self) -> bool {
+        matches!(self, Self::OtlpSamples | Self::MirroredOtlpSamples)
     }
 
     fn prefix(self) -> &'static [u8] {
@@ -56,6 +66,8 @@ impl RowKind {
             Self::OwnSamples => &[1, 1],
             Self::MirroredSamples => &[1, 2],
             Self::History => &[1, 3],
+            Self::OtlpSamples => &[1, 4],
+            Self::MirroredOtlpSamples => &[1, 5],
         }
     }
 

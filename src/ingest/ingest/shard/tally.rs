@@ -11,6 +11,8 @@ use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::model::time::format_duration_ms;
 use crate::model::{Batch, SeriesRow};
 
+const ID_ADVICE: &str = "give each sender a service.instance.id of its own";
+
 /// The rows of a batch that were put into a section.
 pub(super) struct SentRows {
     kind: RowKind,
@@ -70,8 +72,8 @@ impl SentRows {
                 RowRejection::UnknownSeries => _ = retired.insert(row.hash),
                 RowRejection::Conflict if self.kind == RowKind::Deltas => {
                     outcome.rejected.add(Reason::NewValueForTimestamp, 1, || {
-                        let (series, advice) = (labels(), "give each sender a service.instance.id of its own");
-                        format!("another delta of {series} is counted for the interval up to {}: {advice}", origin.t)
+                        let (series, t) = (labels(), origin.t);
+                        format!("another delta of {series} is counted for the interval up to {t}: {ID_ADVICE}")
                     })
                 }
                 RowRejection::TooOld if self.kind.has_deltas() => outcome.rejected.add(Reason::SampleTooOld, 1, || {
@@ -79,6 +81,14 @@ impl SentRows {
                     let advice = "send in order, and give each sender its own service.instance.id";
                     format!("the delta of {series} at {t} is too late to be told from a retry: {advice}")
                 }),
+                RowRejection::SecondSender => outcome.rejected.add(Reason::SecondSender, 1, || {
+                    format!("a sender with another start time writes {}: {ID_ADVICE}", labels())
+                }),
+                RowRejection::Conflict if self.kind.refuses_second_senders() => {
+                    outcome.rejected.add(Reason::NewValueForTimestamp, 1, || {
+                        format!("another value is stored for {} at {}: {ID_ADVICE}", labels(), origin.t)
+                    })
+                }
                 RowRejection::Conflict => outcome.rejected.add(Reason::NewValueForTimestamp, 1, || {
                     format!("another value is stored for this timestamp of {}: {}", labels(), origin.t)
                 }),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::super::rules::tenant;
 use super::super::world::{NODES, World};
 use super::results_are_decided;
 use crate::alerting::replicated::state::RuleGroup;
@@ -93,6 +94,7 @@ fn check_notified(world: &World) -> Result<(), String> {
 
 /// Formats labels as they are sent to Alertmanager.
 fn labels_json(labels: &Labels) -> String {
+    let labels = labels.with_tenant(&tenant());
     let labels: BTreeMap<&str, &str> = labels.iter().collect();
     serde_json::json!(labels).to_string()
 }

@@ -151,17 +151,17 @@ fn max_connections(descriptors: u64) -> u64 {
 }
 
 /// Rate-limits a recurring warning.
-pub(super) struct ThrottledWarning {
+struct ThrottledWarning {
     interval: Duration,
     last: Option<tokio::time::Instant>,
 }
 
 impl ThrottledWarning {
-    pub(super) fn every(interval: Duration) -> Self {
+    fn every(interval: Duration) -> Self {
         Self { interval, last: None }
     }
 
-    pub(super) fn log(&mut self, text: impl FnOnce() -> String) {
+    fn log(&mut self, text: impl FnOnce() -> String) {
         if self.last.is_none_or(|last| last.elapsed() >= self.interval) {
             self.last = Some(tokio::time::Instant::now());
             tracing::warn!("{}", text());

@@ -20,6 +20,7 @@ use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use tokio::runtime::Handle;
 
+use super::thanos::thanos_tenant;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
 use crate::api::http::reply::write_error;
@@ -29,7 +30,7 @@ use crate::env::work::{WaitFor, run_blocking};
 use crate::error::{Error, Kind};
 use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::write::Write;
-use crate::ingest::{IngestError, Origin};
+use crate::ingest::{IngestError, Origin, thanos};
 use crate::meta::editor::to_error;
 use crate::model::{Batch, BatchBuilder, Labels, LabelsBuilder, SampleRow, TenantId};
 use crate::transfer::dump::{self, CsvFormat, Format, Options};
@@ -129,9 +130,14 @@ fn store(
     let mut write = app.ingest.begin(Origin::Import, tenant, 0).map_err(to_error)?;
     let (request, body) = request.into_parts();
     write.selectors = Team::of(&request.extensions).0;
+    let invalid = |message: String| Error::new(Kind::Invalid, message);
+    let thanos_tenant = thanos_tenant(app, &request.headers, tenant).map_err(invalid)?;
     let (mut builder, mut outcome, mut reserved) = (BatchBuilder::new(tenant), WriteOutcome::default(), 0);
     let mut uncounted = Uncounted { app, tenant, batches: Vec::new() };
     let mut flush = |builder: &mut BatchBuilder| {
+        if let Some(name) = &thanos_tenant {
+            thanos::add_tenant(tenant, (&mut builder.batch, &mut builder.bounds), name).map_err(invalid)?;
+        }
         outcome.rejected.merge(&app.ingest.shape_imported(tenant, &mut builder.batch, &mut builder.bounds));
         write.permit.grow(builder.batch.bytes().saturating_sub(reserved)).map_err(to_error)?;
         reserved = reserved.max(builder.batch.bytes());

@@ -5,12 +5,10 @@
 //!
 //! *Not here:* the lines (`ingest::decode::influx`), `Authorization: Token` (`api::http::access`).
 
-use std::sync::Arc;
-
+use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use serde_json::json;
 
 use super::dumps::extra_labels;
@@ -21,7 +19,6 @@ use crate::api::http::params::Params;
 use crate::api::http::tenant::Tenant;
 use crate::error::Kind;
 use crate::ingest::Origin;
-use crate::ingest::advice::InfluxBuckets;
 use crate::ingest::decode::influx::{Options, decode, unit_ns};
 use crate::model::TenantId;
 
@@ -34,13 +31,8 @@ pub(super) const MAX_QUERY_BYTES: usize = 64 << 10;
 const MAX_HEADER_CHARS: usize = 1024;
 
 /// `POST /write`.
-pub(super) async fn write_v1(
-    State(app): State<App>,
-    Tenant(tenant): Tenant,
-    Extension(buckets): Extension<Arc<InfluxBuckets>>,
-    request: Request,
-) -> Response {
-    let Err(mut failure) = store(&app, &buckets, tenant, request).await else { return no_content() };
+pub(super) async fn write_v1(State(app): State<App>, Tenant(tenant): Tenant, request: Request) -> Response {
+    let Err(mut failure) = store(&app, tenant, request).await else { return no_content() };
     // Clients of version 1 drop their batch on any 4xx.
     if failure.status == StatusCode::TOO_MANY_REQUESTS {
         failure.status = StatusCode::SERVICE_UNAVAILABLE;
@@ -49,13 +41,8 @@ pub(super) async fn write_v1(
 }
 
 /// `POST /api/v2/write`, and Mimir's path.
-pub(super) async fn write_v2(
-    State(app): State<App>,
-    Tenant(tenant): Tenant,
-    Extension(buckets): Extension<Arc<InfluxBuckets>>,
-    request: Request,
-) -> Response {
-    let Err(failure) = store(&app, &buckets, tenant, request).await else { return no_content() };
+pub(super) async fn write_v2(State(app): State<App>, Tenant(tenant): Tenant, request: Request) -> Response {
+    let Err(failure) = store(&app, tenant, request).await else { return no_content() };
     let code = match failure.status {
         StatusCode::BAD_REQUEST => "invalid",
         StatusCode::PAYLOAD_TOO_LARGE => "request too large",
@@ -93,26 +80,23 @@ pub(super) async fn query(params: Params) -> Response {
     (VERSION_HEADER, Json(json!({"results": [result]}))).into_response()
 }
 
-async fn store(app: &App, buckets: &InfluxBuckets, tenant: TenantId, request: Request) -> Result<(), WriteFailure> {
+async fn store(app: &App, tenant: TenantId, request: Request) -> Result<(), WriteFailure> {
     let params = Params::of_url(request.uri());
     params.check_well_formed().map_err(|e| WriteFailure::new(Kind::Invalid, e.message))?;
-    let (bucket, label) = (params.get("bucket").unwrap_or_default(), &app.ingest.config.write.influx_bucket_label);
+    let tells_senders_apart = app.ingest.tells_senders_apart();
     let options = Options {
-        bucket: (!label.is_empty()).then(|| (label.clone(), bucket.to_owned())),
+        destination: destination(&params, &app.ingest.config.write.influx_bucket_label, tells_senders_apart),
+        tells_senders_apart,
         unit_ns: params.get("precision").and_then(unit_ns),
         now_ms: app.ingest.clock.now_ms(),
-        db: params.get("db").unwrap_or_default().to_owned(),
         extra_labels: extra_labels(&params).map_err(|message| WriteFailure::new(Kind::Invalid, message))?,
         has_bare_value: app.ingest.config.write.influx_bare_value,
         limits: app.ingest.decode_limits.clone(),
     };
-    let received = receive(app, (Origin::Influx, tenant.clone()), request, move |body, builder, _| {
+    let received = receive(app, (Origin::Influx, tenant), request, move |body, builder, _| {
         decode(body, &options, builder).map_err(|e| WriteFailure::with_status(StatusCode::PAYLOAD_TOO_LARGE, e))
     });
-    let Received { report, outcome, .. } = received.await?;
-    if outcome.samples > 0 && label.is_empty() && !bucket.is_empty() {
-        buckets.observe(&tenant, bucket);
-    }
+    let Received { report, outcome } = received.await?;
     app.ingest.metrics.influx_text_fields.inc_by(report.text_fields);
     let mut faults: Vec<String> = report.examples.iter().map(|example| format!("unable to parse {example}")).collect();
     faults.extend(report.first_collapsed.map(|series| {
@@ -130,6 +114,21 @@ async fn store(app: &App, buckets: &InfluxBuckets, tenant: TenantId, request: Re
         Kind::Invalid,
         format!("partial write: {}; stored={stored} dropped={dropped}", faults.join("; ")),
     ))
+}
+
+/// The labels for what InfluxDB keeps apart: databases and their retention policies, organisations and their buckets.
+fn destination(params: &Params, bucket_label: &str, tells_senders_apart: bool) -> Vec<(String, String)> {
+    let mut labels = vec![("db", params.get("db"))];
+    if !bucket_label.is_empty() {
+        labels.push((bucket_label, params.get("bucket")));
+    } else if tells_senders_apart {
+        labels.push(("bucket", params.get("bucket")));
+    }
+    if tells_senders_apart {
+        let org = params.get("org").filter(|org| !org.is_empty()).or_else(|| params.get("orgID"));
+        labels.extend([("rp", params.get("rp")), ("org", org)]);
+    }
+    labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))).collect()
 }
 
 fn no_content() -> Response {

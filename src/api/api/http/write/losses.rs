@@ -1,6 +1,7 @@
 //! Notices that a tenant keeps losing pushed samples: senders drop what gets 400.
 //!
-//! *Invariants:* one request is no problem, and neither is a bad series among good ones, nor a repeated sample.
+//! *Invariants:* one request is no problem, and neither is a bad series among good ones, nor a repeated sample, nor
+//! the last samples of a replica that a rollout replaces.
 //!
 //! *Not here:* refusals that senders retry (`health`).
 
@@ -19,7 +20,7 @@ pub(super) fn record(register: &Register, tenant: &TenantId, outcome: &WriteOutc
     let rejected = &outcome.rejected;
     let is_lost = |reason: &Reason| match reason {
         Reason::MaxSeriesPerUser => true,
-        Reason::NewValueForTimestamp | Reason::ExemplarInvalid => false,
+        Reason::NewValueForTimestamp | Reason::SecondSender | Reason::ExemplarInvalid => false,
         _ => outcome.samples + outcome.histograms == 0,
     };
     let Some(reason) = rejected.iter().map(|(reason, _)| reason).find(is_lost) else { return };

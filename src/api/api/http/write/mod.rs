@@ -11,6 +11,7 @@ mod otlp;
 mod pushgateway;
 mod receive;
 mod remote;
+mod thanos;
 
 use std::sync::Arc;
 
@@ -26,7 +27,6 @@ use super::handler::boxed;
 use super::switches::Switch;
 use super::team::metadata::Verdicts;
 use crate::config::Config;
-use crate::ingest::advice::InfluxBuckets;
 
 pub(super) fn routes(config: &Config) -> Router<App> {
     Switch::Push
@@ -56,7 +56,6 @@ fn push_routes() -> Router<App> {
         .route("/influx/write", post(boxed(influx::write_v1)))
         .route("/influx/api/v2/write", post(boxed(influx::write_v2)))
         .route("/api/v1/push/influx/write", post(boxed(influx::write_v2)))
-        .layer(Extension(Arc::<InfluxBuckets>::default()))
         .route("/api/v1/write", post(boxed(remote::remote_write)))
         .route("/api/v1/push", post(boxed(remote::remote_write)))
         .route("/api/v1/receive", post(boxed(remote::remote_write)))

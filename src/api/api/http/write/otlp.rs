@@ -65,6 +65,7 @@ async fn store(
             type_and_unit_labels: query.features.has(Feature::TypeAndUnitLabels),
             lookback_ms: query.lookback_delta.as_millis() as i64,
             marks_deltas: ingest.distributor.context.views.current().protocol_level() >= protocol::TIMED_DELTAS,
+            tells_senders_apart: ingest.tells_senders_apart(),
             delta_obstacle: deltas.err().map(|e| e.to_string()),
         };
         decode((encoding, body), &options, &ingest.decode_limits, builder).map_err(|e| match e {
@@ -72,8 +73,7 @@ async fn store(
             OtlpError::TooLarge(_) => WriteFailure::with_status(StatusCode::PAYLOAD_TOO_LARGE, e.to_string()),
         })
     });
-    let Received { mut report, outcome, warning } = received.await?;
-    report.first_warning = warning.or(report.first_warning);
+    let Received { report, outcome } = received.await?;
     for (reason, points) in &report.refused {
         app.ingest.metrics.record_untranslated(reason, *points);
     }

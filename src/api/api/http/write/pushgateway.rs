@@ -20,6 +20,7 @@ use super::body::{header_text, read_decompressed};
 use super::dumps::extra_labels;
 use super::failure::WriteFailure;
 use super::receive::{body_limit, task_failure};
+use super::thanos::thanos_tenant;
 use crate::alerting::messages::{ChangePushed, PushAction};
 use crate::alerting::replicated::pushed::{Groups, size_of_group};
 use crate::api::http::app::App;
@@ -33,6 +34,7 @@ use crate::env::work::{offload, spawn};
 use crate::error::{Error, Kind};
 use crate::exposition::Format;
 use crate::exposition::families::{Families, metadata_of, without_metadata};
+use crate::ingest::thanos;
 use crate::meta::protocol;
 use crate::model::cold::Tree;
 use crate::model::{Labels, TenantId};
@@ -50,6 +52,10 @@ pub(super) async fn change_group(
 ) -> Result<StatusCode, WriteFailure> {
     let extra = extra_labels(&Params::of_url(request.uri())).map_err(invalid)?;
     let key = key::parse(request.uri().path(), &extra).map_err(|reason| invalid(format!("grouping key: {reason}")))?;
+    let key = match thanos_tenant(&app, request.headers(), &tenant).map_err(invalid)? {
+        Some(name) => thanos::with_tenant(&key, &name),
+        None => key,
+    };
     let change = Change { limits: app.ingest.config.limits_of(&tenant), app, tenant, team, key };
     // In a task of its own, so that its memory stays accounted for if the client disconnects.
     let task = spawn(async move {

@@ -19,6 +19,7 @@ use super::body::{Limit, header_text, read_decompressed};
 use super::dumps::extra_labels;
 use super::failure::WriteFailure;
 use super::losses;
+use super::thanos::thanos_tenant;
 use crate::alerting::ruler::senders::Peer;
 use crate::api::http::access::Caller;
 use crate::api::http::app::App;
@@ -33,7 +34,7 @@ use crate::ingest::limits::ha::HaRole;
 use crate::ingest::outcome::{Rejections, WriteOutcome};
 use crate::ingest::shaping::{Rights, set_labels};
 use crate::ingest::write::Write;
-use crate::ingest::{IngestError, Origin};
+use crate::ingest::{IngestError, Origin, thanos};
 use crate::model::{BatchBuilder, Labels, TenantId};
 
 /// A larger message is decoded on another thread.
@@ -49,7 +50,8 @@ pub(super) struct Push<'a> {
     tenant: &'a TenantId,
     client: Peer,
     metadata_guard: Option<MetadataGuard>,
-    pub(super) extra_labels: Option<Labels>,
+    extra_labels: Option<Labels>,
+    thanos_tenant: Option<String>,
     pub(super) write: Write<'a>,
 }
 
@@ -80,7 +82,15 @@ impl<'a> Push<'a> {
             .map_err(|e| WriteFailure::new(Kind::Invalid, e))?
             .filter(|labels| !labels.is_empty());
         let client = identify_client(write.sender, &request.headers);
-        Ok(Self { app, tenant, extra_labels, client, metadata_guard: MetadataGuard::of(&request.extensions), write })
+        let thanos_tenant =
+            thanos_tenant(app, &request.headers, tenant).map_err(|e| WriteFailure::new(Kind::Invalid, e))?;
+        let metadata_guard = MetadataGuard::of(&request.extensions);
+        Ok(Self { app, tenant, client, metadata_guard, extra_labels, thanos_tenant, write })
+    }
+
+    /// Whether the URL or a header adds labels to the series.
+    pub(super) fn adds_labels(&self) -> bool {
+        self.extra_labels.is_some() || self.thanos_tenant.is_some()
     }
 
     /// Stores a request whose decoding began at `started_at`. After a failure, `outcome` counts the samples that are
@@ -96,6 +106,10 @@ impl<'a> Push<'a> {
         if let Some(extra) = &self.extra_labels {
             self.write.permit.grow(batch.labels.len() + batch.series.len() * extra.canonical().len())?;
             set_labels(self.tenant, (batch, bounds), extra).map_err(|e| WriteFailure::new(Kind::Invalid, e))?;
+        }
+        if let Some(name) = &self.thanos_tenant {
+            self.write.permit.grow(batch.labels.len() + batch.series.len() * name.len())?;
+            thanos::add_tenant(self.tenant, (batch, bounds), name).map_err(|e| WriteFailure::new(Kind::Invalid, e))?;
         }
         if let Some(guard) = &self.metadata_guard
             && !batch.metadata.is_empty()
@@ -149,8 +163,6 @@ pub(super) struct Received<T> {
     /// What the decoder has returned.
     pub report: T,
     pub outcome: WriteOutcome,
-    /// Only OTLP has a place for this.
-    pub warning: Option<String>,
 }
 
 /// Reads a request, and stores what `decode` makes of its decompressed body. The outcome's rejections are permanent.
@@ -185,8 +197,7 @@ pub(super) async fn receive<T: Send + 'static>(
         push.write.permit.grow(pooled.batch.bytes().saturating_sub(2 * length))?;
         let mut outcome = WriteOutcome::default();
         push.store(&mut pooled, started_at, &mut outcome).await?;
-        let warning = (origin == Origin::Otlp).then(|| app.ingest.sharing_warning(&pooled.batch)).flatten();
-        Ok::<_, WriteFailure>(Received { report, outcome, warning })
+        Ok::<_, WriteFailure>(Received { report, outcome })
     });
     task.await.unwrap_or_else(|e| Err(task_failure(e)))
 }

@@ -68,10 +68,10 @@ async fn read_and_store(
             "the request is marked as a mirror's, but its caller has no role \"mirror\" (web configuration file)";
         return Err(WriteFailure::with_status(StatusCode::PRECONDITION_FAILED, message));
     }
-    if mirror.is_some_and(|labels| labels == RELABELLED || push.extra_labels.is_some()) {
+    if mirror.is_some_and(|labels| labels == RELABELLED || push.adds_labels()) {
         let message = format!(
             "tenant {tenant} has a mirror too, so series could return twice: \
-             extra_label and write_relabel_configs must change no labels"
+             extra_label, THANOS-TENANT and write_relabel_configs must change no labels"
         );
         // A mirror keeps the samples on this status.
         return Err(WriteFailure::with_status(StatusCode::PRECONDITION_FAILED, message));

@@ -6,6 +6,8 @@
 
 mod lines;
 
+use std::borrow::Cow;
+
 use hashbrown::{HashMap, HashSet};
 
 use self::lines::{LineError, Lines, Point};
@@ -23,10 +25,10 @@ pub struct Options {
     pub unit_ns: Option<i64>,
     /// The time of lines without one.
     pub now_ms: i64,
-    /// The label `db` of lines without such a tag.
-    pub db: String,
-    /// The name and value of a label for the bucket, likewise.
-    pub bucket: Option<(String, String)>,
+    /// Labels for the database or bucket that the lines are sent to. They replace no tag.
+    pub destination: Vec<(String, String)>,
+    /// Whether such a label gets the prefix `influx_` while a tag of its name has another value, or is left out.
+    pub tells_senders_apart: bool,
     /// These replace tags of the same names.
     pub extra_labels: Labels,
     /// Whether the field `value` is named after its measurement alone.
@@ -155,10 +157,15 @@ struct SeriesLabels {
 impl SeriesLabels {
     fn set_tags<'a>(&mut self, point: &mut Point<'a>, options: &'a Options) -> Result<(), &'static str> {
         let tags = &mut point.tags;
-        tags.insert(0, ("db".into(), options.db.as_str().into()));
-        tags.splice(..0, options.bucket.iter().map(|(name, value)| (name.into(), value.into())));
-        tags.extend(options.extra_labels.iter().map(|(name, value)| (name.into(), value.into())));
         tags.retain(|(_, value)| !value.is_empty());
+        for (name, value) in options.destination.iter().filter(|(_, value)| !value.is_empty()) {
+            let mut name = Cow::from(name);
+            while options.tells_senders_apart && tags.iter().any(|(tag, own)| *tag == name && own != value) {
+                name = format!("influx_{name}").into();
+            }
+            tags.insert(0, (name, value.into()));
+        }
+        tags.extend(options.extra_labels.iter().map(|(name, value)| (name.into(), value.into())));
         // The sort is stable, so the last tag of a name wins.
         tags.sort_by(|a, b| a.0.cmp(&b.0));
         self.before.clear();

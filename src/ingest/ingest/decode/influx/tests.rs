@@ -28,8 +28,8 @@ fn agrees_with_victoria_metrics_but_invents_no_zeros_and_keeps_valid_lines() {
         serde_json::from_slice(&std::fs::read(shared.join("ingest/testdata/influx.json")).unwrap()).unwrap();
     for case in cases.as_array().unwrap() {
         let text = |key: &str| case[key].as_str().unwrap_or_default();
-        let options =
-            Options { unit_ns: unit_ns(text("precision")), db: text("db").into(), now_ms: 7, ..Options::default() };
+        let destination = vec![("db".into(), text("db").into())];
+        let options = Options { unit_ns: unit_ns(text("precision")), destination, now_ms: 7, ..Options::default() };
         let sample = |sample: &Value| {
             let pairs =
                 sample["labels"].as_object().unwrap().iter().map(|(name, value)| (name, value.as_str().unwrap()));
@@ -87,6 +87,13 @@ fn options_shape_names_and_labels() {
     let options =
         Options { has_bare_value: true, extra_labels: Labels::from_pairs([("A", "1")]), ..Options::default() };
     assert_eq!(text_of(&decoded(b"m,A=0 value=1,f=2", &options).0), r#"m{A="1"}=1 m_f{A="1"}=2"#);
+}
+
+#[test]
+fn a_tag_hides_no_database() {
+    let (lines, destination) = (b"m f=1\nm,db=a f=2\nm,db=b f=3", vec![("db".to_owned(), "a".to_owned())]);
+    let options = Options { destination, tells_senders_apart: true, ..Options::default() };
+    assert_eq!(text_of(&decoded(lines, &options).0), r#"m_f{db="a"}=1 m_f{db="a"}=2 m_f{db="b", influx_db="a"}=3"#);
 }
 
 #[test]

@@ -25,6 +25,8 @@ pub(super) struct Inherited {
     pub(super) defaults: String,
     /// The last of a name counts.
     pub(super) overrides: String,
+    /// The instance of a resource that names none. It becomes `instance`, or `otel_instance` if that is taken.
+    pub(super) made_up_instance: String,
 }
 
 /// Appends a label to a list of [`Inherited`], unless its value is empty.
@@ -52,6 +54,8 @@ pub(super) struct PointLabels<'a> {
 #[derive(Default)]
 pub(super) struct LabelMerger<'a> {
     inherited: Inherited,
+    /// Whether points get the made-up instance.
+    adds_instance: bool,
     /// Whether the layout is that of `inherited` and `keys`.
     has_layout: bool,
     keys: Vec<&'a [u8]>,
@@ -91,6 +95,11 @@ impl<'a> LabelMerger<'a> {
     pub(super) fn inherited_mut(&mut self) -> &mut Inherited {
         self.has_layout = false;
         &mut self.inherited
+    }
+
+    pub(super) fn set_adds_instance(&mut self, adds_instance: bool) {
+        self.has_layout &= self.adds_instance == adds_instance;
+        self.adds_instance = adds_instance;
     }
 
     pub(super) fn merge(&mut self, attributes: &[Attribute<'a>], settings: &Otlp) -> PointResult<PointLabels<'_>> {
@@ -144,6 +153,10 @@ impl<'a> LabelMerger<'a> {
         }
         for (rank, (name, value)) in LabelIter::over(&self.inherited.defaults).enumerate() {
             sources.push((name, Source::Default { rank, value }));
+        }
+        if self.adds_instance {
+            let name = if sources.iter().any(|(name, _)| *name == "instance") { "otel_instance" } else { "instance" };
+            sources.push((name, Source::Default { rank: usize::MAX, value: &self.inherited.made_up_instance }));
         }
         sources.sort_unstable();
         for candidates in sources.chunk_by(|a, b| a.0 == b.0) {

@@ -1,4 +1,4 @@
-//! Translates OpenTelemetry's metrics into series, as Prometheus does.
+//! Translates OpenTelemetry's metrics into series, as Prometheus does, and keeps their senders apart.
 //!
 //! *Terms:* a *resource* is a process or host, and a *scope* a library in it. A *point* is the value of a metric with
 //! some *attributes* at one time. It becomes one sample, or several for a classic histogram or a summary.
@@ -6,7 +6,7 @@
 //! *Flow:*
 //! 1. `json` transcodes a JSON request to protobuf.
 //! 2. `translator` walks the message, which `messages` and `attributes` read in place.
-//! 3. `names` and `labels` name each point, and `rows` appends its series to the batch.
+//! 3. `names`, `sender` and `labels` name each point, and `rows` appends its series to the batch.
 //! 4. `report` tells the sender which points were lost.
 //!
 //! *Invariants:* a float sample with string or integer attributes causes no allocation.
@@ -22,6 +22,7 @@ mod native;
 mod report;
 mod request;
 mod rows;
+mod sender;
 mod translator;
 
 pub use report::PartialSuccess;

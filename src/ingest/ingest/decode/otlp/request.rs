@@ -59,7 +59,7 @@ pub fn decode_arbitrary(data: &[u8]) {
     let opposite = Otlp {
         translation_strategy: TranslationStrategy::NoUTF8EscapingWithSuffixes,
         promote_all_resource_attributes: true,
-        promote_scope_metadata: true,
+        promote_scope_metadata: Some(false),
         instance_from_attributes: vec!["host.name".to_owned()],
         convert_histograms_to_nhcb: true,
         ..Otlp::default()
@@ -73,6 +73,7 @@ pub fn decode_arbitrary(data: &[u8]) {
                 lookback_ms: 300_000,
                 delta_obstacle: None,
                 marks_deltas: true,
+                tells_senders_apart: true,
             };
             let mut builder = BatchBuilder::new(&tenant);
             let Ok(report) = decode((encoding, data), &options, &limits, &mut builder) else { continue };

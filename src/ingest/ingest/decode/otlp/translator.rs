@@ -10,12 +10,13 @@ use foldhash::HashMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::attributes::{Attribute, Value, read_attribute, utf8};
-use super::labels::{LabelMerger, push_label, push_name};
+use super::labels::{Inherited, LabelMerger, push_label, push_name};
 use super::messages::{CUMULATIVE, DELTA, Metric, NANOS_PER_MS, Point, Shape};
 use super::names::{Instrument, metric_name, unit_name};
 use super::native::native_histogram;
 use super::report::{PointResult, Refusal, Report, Translated, catch, refuse};
 use super::rows::{Common, Rows};
+use super::sender::made_up_instance;
 use crate::config::otlp::Otlp;
 use crate::ingest::decode::assembly::MAX_METADATA_TEXT_BYTES;
 use crate::ingest::decode::wire::{ProtoReader, WireResult};
@@ -41,6 +42,8 @@ pub struct Options<'a> {
     pub delta_obstacle: Option<String>,
     /// Whether all nodes [`mark`] deltas.
     pub marks_deltas: bool,
+    /// Whether all nodes make up instances, and add the labels of scopes by default.
+    pub tells_senders_apart: bool,
 }
 
 /// A metric's name, unit and shape, and whether it is monotonic.
@@ -57,8 +60,8 @@ struct Translator<'a> {
     has_target_info: bool,
     /// The attributes of the current resource.
     resource: Vec<Attribute<'a>>,
-    /// The times of its points.
-    times: Vec<i64>,
+    /// The times of its points without a made-up instance, and of those with one.
+    times: [Vec<i64>; 2],
     /// A hash of the current resource and scope.
     origin: u64,
 }
@@ -88,7 +91,7 @@ pub(super) fn translate<'a>(message: &'a [u8], options: &'a Options<'a>, rows: R
 
 impl<'a> Translator<'a> {
     fn resource_metrics(&mut self, mut r: ProtoReader<'a>) -> WireResult<()> {
-        self.times.clear();
+        self.times.iter_mut().for_each(Vec::clear);
         let resource = catch(self.enter_resource(r), "Resource")?;
         let identity_bytes = self.labels.inherited().overrides.len();
         while let Some(mut metrics) = r.next_message(2)? {
@@ -101,11 +104,13 @@ impl<'a> Translator<'a> {
             }
             self.keep_overrides(identity_bytes);
         }
-        if resource.is_ok()
-            && identity_bytes > 0
-            && let Err(refusal) = catch(self.target_info(r), "Resource")?
-        {
-            self.report.first_warning.get_or_insert_with(|| format!("{TARGET_INFO} is left out: {}", refusal.message));
+        for adds_instance in [false, true] {
+            if resource.is_ok()
+                && (identity_bytes > 0 || adds_instance)
+                && let Err(Refusal { message, .. }) = catch(self.target_info(r, adds_instance), "Resource")?
+            {
+                self.report.first_warning.get_or_insert_with(|| format!("{TARGET_INFO} is left out: {message}"));
+            }
         }
         Ok(())
     }
@@ -121,6 +126,7 @@ impl<'a> Translator<'a> {
         let (inherited, settings) = (self.labels.inherited_mut(), self.options.settings);
         inherited.defaults.clear();
         inherited.overrides.clear();
+        inherited.made_up_instance.clear();
         self.resource.clear();
         let mut resource = resource_metrics.last_message(1)?;
         while resource.seek_field(1)? {
@@ -134,10 +140,14 @@ impl<'a> Translator<'a> {
             (Some(namespace), Some(service)) => namespace + "/" + service,
             (_, service) => service.unwrap_or_default(),
         };
-        match instance?.filter(|id| !id.is_empty()) {
-            Some(id) => push_label(&mut inherited.overrides, "instance", &id),
-            None => push_label(&mut inherited.overrides, "instance", &derived_instance(&self.resource, settings)?),
+        let instance = match instance?.filter(|id| !id.is_empty()) {
+            Some(id) => id,
+            None => derived_instance(&self.resource, settings)?.into(),
+        };
+        if instance.is_empty() && self.options.tells_senders_apart {
+            inherited.made_up_instance = made_up_instance(&self.resource, settings)?;
         }
+        push_label(&mut inherited.overrides, "instance", &instance);
         push_label(&mut inherited.overrides, "job", &job);
         for attribute in &self.resource {
             if let Some(key) = std::str::from_utf8(attribute.key).ok().filter(|key| settings.promotes(key)) {
@@ -154,7 +164,8 @@ impl<'a> Translator<'a> {
         while scope.seek_field(3)? {
             read_attribute(&mut scope, &mut attributes)?;
         }
-        if settings.promote_scope_metadata && !name.is_empty() {
+        let by_default = self.options.tells_senders_apart;
+        if settings.promote_scope_metadata.unwrap_or(by_default) && (by_default || !name.is_empty()) {
             let overrides = &mut self.labels.inherited_mut().overrides;
             for attribute in &attributes {
                 promote(overrides, &format!("otel_scope_{}", utf8(attribute.key)?), attribute.value, settings)?;
@@ -177,10 +188,13 @@ impl<'a> Translator<'a> {
         let scope_bytes = self.labels.inherited().overrides.len();
         let name = catch(self.enter_metric(&r, &metric, shape), "Metric")?;
         let name = refusal.map_or(name.as_deref(), Err);
+        // The deltas of several senders add up correctly, and short-lived ones rely on that.
+        let adds_instance = metric.temporality != Some(DELTA) && !self.labels.inherited().made_up_instance.is_empty();
+        self.labels.set_adds_instance(adds_instance);
         while let Some(at) = points.next_message(1)? {
-            let mut result = self.point.read(shape, at);
-            if self.times.last() != Some(&self.point.time_ms()) && (result.is_ok() || self.point.time_ns > 0) {
-                self.times.push(self.point.time_ms());
+            let (mut result, times) = (self.point.read(shape, at), &mut self.times[usize::from(adds_instance)]);
+            if times.last() != Some(&self.point.time_ms()) && (result.is_ok() || self.point.time_ns > 0) {
+                times.push(self.point.time_ms());
             }
             if let (Ok(()), Ok(name)) = (&result, name) {
                 result = self.add_point(at, &metric, shape, name);
@@ -242,8 +256,8 @@ impl<'a> Translator<'a> {
             Some(DELTA) => delta_interval(point, self.origin).to_row(),
             _ => (point.time_ms(), (point.start_ns / NANOS_PER_MS) as i64),
         };
-        let inherited = self.labels.inherited();
-        rows.charge_merging(&at, inherited.defaults.len() + inherited.overrides.len())?;
+        let Inherited { defaults, overrides, made_up_instance } = self.labels.inherited();
+        rows.charge_merging(&at, defaults.len() + overrides.len() + made_up_instance.len())?;
         let labels = self.labels.merge(&point.attributes, settings)?;
         let (common, before) =
             (Common { at, labels, t, start, is_stale: point.is_stale }, rows.builder.batch.series.len());
@@ -265,23 +279,25 @@ impl<'a> Translator<'a> {
     }
 
     /// Adds the series that has the resource's attributes, so that a query finds it at the time of each point.
-    fn target_info(&mut self, at: ProtoReader<'a>) -> PointResult<()> {
+    fn target_info(&mut self, at: ProtoReader<'a>, adds_instance: bool) -> PointResult<()> {
         let is_descriptive = |attribute: &Attribute<'_>| !IDENTIFYING.contains(&attribute.key);
-        if self.times.is_empty() || !self.resource.iter().any(is_descriptive) {
+        let times = &mut self.times[usize::from(adds_instance)];
+        if times.is_empty() || !self.resource.iter().any(is_descriptive) {
             return Ok(());
         }
         if !self.options.settings.keep_identifying_resource_attributes {
             self.resource.retain(is_descriptive);
         }
         self.labels.inherited_mut().defaults.clear();
+        self.labels.set_adds_instance(adds_instance);
         let labels = self.labels.merge(&self.resource, self.options.settings)?;
         if !std::mem::replace(&mut self.has_target_info, true) {
             let (metric, help, unit) = (TARGET_INFO.into(), "Target metadata".into(), Arc::default());
             self.rows.metadata(&at, MetadataRow { metric, kind: MetricType::Gauge, help, unit })?;
         }
         let (interval, label_bytes) = ((self.options.lookback_ms / 2).max(1), labels.canonical.len() as u32);
-        self.times.sort_unstable();
-        for run in self.times.chunk_by(|a, b| b - a <= MAX_FILLED_INTERVALS * interval) {
+        times.sort_unstable();
+        for run in times.chunk_by(|a, b| b - a <= MAX_FILLED_INTERVALS * interval) {
             let (first, last) = (run[0], run[run.len() - 1]);
             for t in (first..last).step_by(interval as usize).chain([last]) {
                 self.rows.number(&Common { at, labels, t, start: 0, is_stale: false }, TARGET_INFO, 1.0, &[])?;

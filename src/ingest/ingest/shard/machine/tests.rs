@@ -1,5 +1,7 @@
 //! Tests applying entries to a shard and restoring it from a snapshot.
 
+use metrolith_fixtures::golden::golden;
+
 use super::*;
 use crate::head::HeadOptions;
 use crate::ingest::shard::entry::{SectionBuilder, append_entry, close_entry, flushed_entry, seal_entry};
@@ -77,6 +79,26 @@ fn verdicts_depend_on_what_the_shard_holds() {
     assert_eq!(read(&state, "a"), [(9 * HOUR + 5, 0.5), (10 * HOUR, 1.0), (10 * HOUR + 1, 2.0)]);
     let unknown = append(&mut m, 3, Err(77), &[(10 * HOUR, 1.0)]);
     assert_eq!(unknown.refused, [(0, RowRejection::UnknownSeries)]);
+}
+
+#[test]
+fn a_second_sender_of_otlp_is_refused_also_after_a_snapshot() {
+    let entry = |kind: RowKind, t: i64, start: i64| {
+        let (mut section, labels) = (SectionBuilder::of_kind(kind, 1), labels("a"));
+        let series = section.new_series(series_hash(TENANT, labels.canonical()), labels.canonical());
+        section.float(series, &SampleRow { t, v: 1.0, start });
+        append_entry([section.finish(TENANT, HOUR).as_slice()].into_iter())
+    };
+    let ((mut original, _), (mut copy, _)) = (machine(), machine());
+    original.apply(1, &golden("otlp_entry_15.bin", &entry(RowKind::OtlpSamples, HOUR, 20)).into());
+    copy.restore(&mut snapshot_of(&mut original).as_slice()).unwrap();
+    for m in [&mut original, &mut copy] {
+        let kinds = [(RowKind::OtlpSamples, 1), (RowKind::MirroredOtlpSamples, 1), (RowKind::Samples, 0)];
+        for (index, (kind, refused)) in (2..).zip(kinds) {
+            let reply = read_append_reply(&m.apply(index, &entry(kind, HOUR + 1, 10)), 1).unwrap().remove(0);
+            assert_eq!(reply.refused, vec![(0, RowRejection::SecondSender); refused], "{kind:?}");
+        }
+    }
 }
 
 #[test]
