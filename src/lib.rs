@@ -32,7 +32,7 @@ pub use metrolith_ingest::compact;
 
 use metrolith_alerting::alerting;
 use metrolith_api::{health, operator};
-use metrolith_config::yaml;
+use metrolith_config::{ignored, yaml};
 use metrolith_ingest::relabel;
 use metrolith_notify::{alertmanager, discovery, http_client, rules, template};
 use metrolith_recovery::recovery;

@@ -92,6 +92,7 @@ use crate::telemetry;
 use alertmanager::network_and_disk;
 use components::{Components, Metrics};
 pub(crate) use identity::is_data_dir;
+pub(crate) use reloads::is_watched;
 use roles::RunningRoles;
 use startup::with_progress;
 

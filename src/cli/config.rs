@@ -15,7 +15,8 @@ use crate::alerting::Metrics;
 use crate::alerting::ruler::rule_files::RuleFiles;
 use crate::api::http::{WebConfig, WebError};
 use crate::config::scrape::Jobs;
-use crate::config::{self, Config, LiveConfig, docs, environment};
+use crate::config::strays::with_process_variables;
+use crate::config::{self, Config, LiveConfig, docs};
 use crate::discovery::check_files;
 use crate::env::SystemClock;
 use crate::env::work::WaitFor;
@@ -135,7 +136,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     match args.command {
         Command::Check { file, line, print, syntax_only } => {
             let loaded = match &file {
-                Some(file) => Config::load(Some(file), &environment::process_variable, &[])?,
+                Some(file) => with_process_variables(|variables| Config::load(Some(file), variables, &[]))?,
                 None => super::serve::dry_run(&line)?,
             };
             for warning in &loaded.warnings {

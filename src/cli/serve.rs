@@ -29,7 +29,9 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::runtime::Runtime;
 
+use crate::config::environment::Variables;
 use crate::config::storage::Adoption;
+use crate::config::strays::with_process_variables;
 use crate::config::{self, ByteSize, Config, LiveConfig, LoadedConfig, docs, environment};
 use crate::env::descriptors;
 use crate::memory::Memory;
@@ -132,17 +134,28 @@ impl Args {
         self.prometheus.is_in_place = self.prometheus.are_given && has_its_files && !self.has_own_file;
     }
 
-    fn load(&self, defaults: &Config, adoption: Adoption) -> Result<LoadedConfig, config::Error> {
+    fn load(
+        &self,
+        defaults: &Config,
+        adoption: Adoption,
+        variables: Variables<'_>,
+    ) -> Result<LoadedConfig, config::Error> {
         let file = self.config.as_deref();
-        let mut loaded = defaults.clone().load_over(adoption, file, &environment::process_variable, &self.flags)?;
+        let mut loaded = defaults.clone().load_over(adoption, file, variables, &self.flags)?;
         self.prometheus.add_features(&mut loaded.config);
         Ok(loaded)
     }
 
     /// Loads the configuration with all warnings, and fails if the node must not start with it.
-    fn load_checked(&self, defaults: &Config, first: Option<FirstStart>) -> Result<LoadedConfig, config::Error> {
+    fn load_checked(
+        &self,
+        defaults: &Config,
+        first: Option<FirstStart>,
+        variables: Variables<'_>,
+    ) -> Result<LoadedConfig, config::Error> {
         let (flags, adoption) = (&self.prometheus, first_start::adoption(first, &self.prometheus));
-        let mut loaded = self.load(defaults, adoption)?;
+        let mut loaded = self.load(defaults, adoption, variables)?;
+        defaults::check_reloads(flags, self.config.as_deref())?;
         loaded.warnings.extend(defaults::unadopted(&loaded.config, flags, adoption));
         loaded.warnings.extend(flags.warnings.iter().cloned());
         loaded.warnings.extend(defaults::check(&loaded.config, flags)?);
@@ -161,7 +174,7 @@ impl Args {
         }
         // Only the directories count here, but `retention_1h` is valid only beside a retention.
         let lenient = Adoption { sets_retention: true, ..Adoption::default() };
-        let given = self.load(&defaults, lenient)?;
+        let given = self.load(&defaults, lenient, &environment::process_variable)?;
         let first = FirstStart::find(&given.config, flags)?;
         if flags.is_in_place {
             doors::close(&mut defaults, &given, first);
@@ -181,7 +194,7 @@ pub(super) fn dry_run(line: &[String]) -> anyhow::Result<LoadedConfig> {
     let mut args = parsed.unwrap_or_else(|error| error.exit());
     args.complete();
     let (defaults, first) = args.defaults()?;
-    let mut loaded = args.load_checked(&defaults, first)?;
+    let mut loaded = with_process_variables(|variables| args.load_checked(&defaults, first, variables))?;
     loaded.warnings.extend(doors::closed(&loaded.config).into_iter().map(str::to_owned));
     Ok(loaded)
 }
@@ -194,8 +207,8 @@ pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
     let (defaults, first) = args.defaults()?;
     let tsdb = args.prometheus.tsdb_path.clone();
     let file = args.config.clone();
-    let load = move || {
-        let mut loaded = args.load_checked(&defaults, first)?;
+    let load = move |variables: Variables<'_>| {
+        let mut loaded = args.load_checked(&defaults, first, variables)?;
         let memory = process.memory_limit_bytes(loaded.config.memory_limit_bytes);
         if let Some(real) = process.memory_limit_bytes(ByteSize(0)).filter(|real| Some(*real) < memory) {
             loaded.warnings.push(format!(
@@ -206,7 +219,7 @@ pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
         let scaled_settings = memory.map_or_else(Vec::new, |bytes| loaded.scale_defaults(bytes, true));
         Ok::<_, config::Error>((loaded, scaled_settings, memory))
     };
-    let (mut loaded, scaled_settings, memory) = load()?;
+    let (mut loaded, scaled_settings, memory) = with_process_variables(&load)?;
     super::ownership::serve(&loaded.config)?;
     defaults::check_mount(&loaded.config, &environment::process_variable)?;
     let record = swap::Record::open(&loaded.config, tsdb.as_deref(), &mut loaded.warnings)?;
@@ -223,8 +236,9 @@ pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
     descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     let budget = memory.map_or_else(Memory::default, budget_of);
-    let config =
-        LiveConfig::within(budget, loaded, Box::new(move || Ok(load()?.0)), Box::new(move |level| filter.set(level)));
+    // A file may cease to refer to a variable, which a running process cannot drop.
+    let reload = Box::new(move || Ok(load(&environment::process_variable)?.0));
+    let config = LiveConfig::within(budget, loaded, reload, Box::new(move |level| filter.set(level)));
     file.inspect(|path| config.set_file(path));
     let import = record.map(|record| record.start(config.clone(), runtime.handle().clone())).transpose()?;
     run_and_leak_runtime(runtime, node::run_with_import(config, telemetry::RootRegistry::new(), import))

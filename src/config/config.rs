@@ -73,7 +73,10 @@ pub mod settings;
 #[doc(hidden)]
 pub mod storage;
 #[doc(hidden)]
+pub mod strays;
+#[doc(hidden)]
 pub mod syntax;
+mod tenants;
 mod validation;
 #[doc(hidden)]
 pub mod value;
@@ -153,6 +156,11 @@ pub struct LoadedConfig {
 }
 
 impl LoadedConfig {
+    fn new(config: Config, warnings: Vec<String>, origins: Origins) -> Self {
+        let origins = origins.into_iter().map(|(key, origin)| (key, origin.to_string())).collect_tree();
+        Self { config, warnings, origins }
+    }
+
     /// Formats all settings except tenant overrides as YAML, annotated with their origins.
     pub fn to_yaml(&self) -> String {
         self.config.to_yaml_with(&self.origins)
@@ -234,11 +242,11 @@ impl Config {
             origins.insert(key, origin);
         }
         if let Some((path, overrides, mut lines)) = rest_of_file {
+            storage.widen_window(&mut config.limits, &origins, &mut lines).map_err(|e| file_error(path, e))?;
             // A flag must not begin to expire the samples of tenants for which the file keeps them.
             let inherited =
                 Limits { retention, retention_1h, retention_rules, retention_size, rollups, ..config.limits.clone() };
-            let skipped = yaml::apply_overrides(overrides, &inherited, &mut config, &mut lines);
-            warnings.extend(skipped.map_err(|e| file_error(path, e))?);
+            yaml::apply_overrides(overrides, &inherited, &mut config, &mut lines).map_err(|e| file_error(path, e))?;
             for (key, origin) in origins.iter().filter(|_| inherited != config.limits) {
                 warnings
                     .extend(config.check_retention_flag(key, &lines).map_err(|message| origin.error(key, message))?);
@@ -247,7 +255,7 @@ impl Config {
                 origins.entry(key).or_insert_with(|| SettingOrigin::File { path: path.to_owned(), line });
             }
         }
-        warnings.extend(storage.apply(&mut config, &origins, adoption).into_iter().chain(config.alerting.warnings()));
+        warnings.extend(storage.apply(&mut config, &origins, adoption));
         let with_origin = |error| match error {
             Error::InvalidSetting { key, message } if origins.contains_key(&key) => origins[&key].error(&key, message),
             other => other,
@@ -255,13 +263,15 @@ impl Config {
         warnings.extend(new_directory_warning("bucket", &config.bucket));
         config.reject_tildes().map_err(with_origin)?;
         config.fill_defaults().and_then(|()| config.validate()).map_err(with_origin)?;
-        if let Some((path, mut raw)) = file.zip(scraping).filter(|_| !config.read_only) {
-            if adoption.adds_native_histograms {
-                raw.global.add_native_histograms();
+        if let Some((path, mut raw)) = file.zip(scraping) {
+            raw.global.adopt(adoption);
+            if config.read_only {
+                raw.note_variables(path, &config.scrape_tenant, variables);
+                return Ok(LoadedConfig::new(config, warnings, origins));
             }
             let (jobs, job_warnings) = raw.load(path, &config.scrape_tenant, variables)?;
             let written = [
-                (config.files_tenant(), "the results of rule_files"),
+                (config.rules_tenant(), "the results of rule_files"),
                 (config.self_monitoring.tenant_id(), "this cluster's own metrics"),
             ];
             let checked = written.iter().try_for_each(|(tenant, what)| jobs.remote_read.check_unwritten(tenant, what));
@@ -269,8 +279,7 @@ impl Config {
             config.scraping = jobs;
             warnings.extend(job_warnings);
         }
-        let origin_names = origins.into_iter().map(|(key, origin)| (key, origin.to_string())).collect_tree();
-        Ok(LoadedConfig { config, warnings, origins: origin_names })
+        Ok(LoadedConfig::new(config, warnings, origins))
     }
 
     /// Warns of the tenants in `overrides` that the flag or variable `key` does not reach. Fails if samples of one of
@@ -331,12 +340,6 @@ impl Config {
             flags.insert(flag_name(&setting.key), setting.value.show());
         });
         flags
-    }
-
-    /// The tenant that owns the rule files and the Alertmanager's file.
-    #[doc(hidden)]
-    pub fn files_tenant(&self) -> TenantId {
-        TenantId::new(&self.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous())
     }
 
     /// The bucket of a new cluster that is told none. A bucket that has moved out of a lost data directory counts, so
@@ -436,6 +439,15 @@ fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(
 /// Builds the message for an unknown key, suggesting a similar known key if there is one.
 #[doc(hidden)]
 pub fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
+    match closest(key, known) {
+        Some(name) => format!("unknown key {key:?}, did you mean {name:?}?"),
+        None => format!("unknown key {key:?}"),
+    }
+}
+
+/// The known name that `key` most resembles, unless it resembles none.
+#[doc(hidden)]
+pub fn closest<'a, S: AsRef<str>>(key: &str, known: &'a [S]) -> Option<&'a str> {
     let similarity = |name: &str| {
         let key_score = strsim::normalized_damerau_levenshtein(key, name);
         // Compare the parts after the last dot too, to recognise a key in the wrong section.
@@ -445,10 +457,7 @@ pub fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
         key_score.max(component_score).max(if is_extended { 0.8 } else { 0.0 })
     };
     let best = known.iter().map(|name| (similarity(name.as_ref()), name.as_ref())).max_by(|a, b| a.0.total_cmp(&b.0));
-    match best {
-        Some((score, name)) if score >= 0.55 => format!("unknown key {key:?}, did you mean {name:?}?"),
-        _ => format!("unknown key {key:?}"),
-    }
+    best.filter(|(score, _)| *score >= 0.55).map(|(_, name)| name)
 }
 
 fn last_component(key: &str) -> &str {
@@ -469,5 +478,7 @@ fn check_bounds(section: &mut impl SettingsSection, prefix: &str) -> Result<(), 
 #[doc(hidden)]
 pub use compat::in_config::*;
 
+#[cfg(test)]
+mod misspelling_tests;
 #[cfg(test)]
 mod tests;

@@ -7,6 +7,9 @@
 #[doc(hidden)]
 pub mod yaml;
 
+#[doc(hidden)]
+pub mod ignored;
+
 pub mod config;
 
 pub mod telemetry;

@@ -15,6 +15,11 @@ use tokio::time::sleep;
 const VERSION_LINK: &str = "..data";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Whether a node reloads by itself when this configuration file changes.
+pub(crate) fn is_watched(file: &Path) -> bool {
+    file.with_file_name(VERSION_LINK).is_symlink()
+}
+
 pub(super) struct Reloads {
     hangups: Signal,
     /// The link, and its target at the last reload.

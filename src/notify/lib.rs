@@ -19,7 +19,7 @@ pub mod rules;
 #[doc(hidden)]
 pub mod alertmanager;
 
-use metrolith_config::{config, yaml};
+use metrolith_config::{config, ignored, yaml};
 use metrolith_model::{error, model};
 use metrolith_promql::promql;
 use metrolith_wire::{env, memory, tls};

@@ -127,3 +127,77 @@ async fn a_rule_whose_range_a_limit_shortens_says_so_and_still_fires() {
     assert_eq!(json!([rule["state"], rule["lastError"]]), json!(["firing", error]));
     node.stop().await;
 }
+
+/// Waits until the rules of a tenant have these values of a field.
+async fn expect_rules(node: &TestNode, tenant: &str, field: &str, expected: Value) {
+    let mut found = Value::Null;
+    for _ in 0..600 {
+        let request = node.client.get(format!("{}/api/v1/rules", node.url)).header("X-Scope-OrgID", tenant);
+        let reply = Reply::of(request.send().await.unwrap()).await.json();
+        let groups = reply["data"]["groups"].as_array().into_iter().flatten();
+        found = groups.flat_map(|group| group["rules"].as_array().unwrap()).map(|rule| rule[field].clone()).collect();
+        if found == expected {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    panic!("expected {expected}, found {found}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rules_are_unhealthy_until_one_of_their_tenants_has_had_a_sample() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("a.yml");
+    let rules = "[{alert: A, expr: none}, {alert: Gone, expr: absent(none)}, {alert: Watchdog, expr: vector(1)}]";
+    std::fs::write(&file, format!("groups: [{{name: g, interval: 1s, source_tenants: [a, b], rules: {rules}}}]"))
+        .unwrap();
+    let node = TestNode::start_with(dir.path(), &[("rule_files", file.to_str().unwrap())], &[]).await;
+    expect_rules(&node, "anonymous", "health", json!(["err", "err", "ok"])).await;
+    expect_rules(&node, "anonymous", "state", json!(["inactive", "firing", "firing"])).await;
+    let import = node.client.post(format!("{}/api/v1/import/prometheus", node.url)).header("X-Scope-OrgID", "b");
+    assert!(import.body("other 1\n").send().await.unwrap().status().is_success());
+    expect_rules(&node, "anonymous", "health", json!(["ok", "ok", "ok"])).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rule_files_follow_scrape_tenant_but_leave_anonymous_only_when_told() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("a.yml");
+    std::fs::write(&file, format!("groups: [{{name: g, {RULES}}}]")).unwrap();
+    for (scrape_tenant, rule_files_tenant, status, expected) in [
+        ("a", "", 200, "a"),
+        ("b", "", 200, "b"),
+        ("b", "anonymous", 200, "anonymous"),
+        // As after an upgrade from 0.3.0.
+        ("b", "", 500, "anonymous"),
+        ("b", "b", 200, "b"),
+    ] {
+        let settings = [
+            ("rule_files", file.to_str().unwrap()),
+            ("scrape_tenant", scrape_tenant),
+            ("rule_files_tenant", rule_files_tenant),
+        ];
+        let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+        expect_rules(&node, expected, "name", json!(["A"])).await;
+        let reply = post(&node, "/-/reload", String::new()).await;
+        assert!(reply.status == status && reply.body.contains("set rule_files_tenant") == (status == 500), "{reply:?}");
+        expect_rules(&node, expected, "name", json!(["A"])).await;
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn groups_in_force_outlast_a_start_with_a_file_that_is_now_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("a.yml");
+    for (field, status) in [("limit: 0", 200), ("params: {extra_label: [env=prod]}", 500)] {
+        std::fs::write(&file, format!("groups: [{{name: g, {field}, {RULES}}}]")).unwrap();
+        let node = TestNode::start_with(dir.path(), &[("rule_files", file.to_str().unwrap())], &[]).await;
+        expect_groups(&node, json!([["g", 60]])).await;
+        let reply = post(&node, "/-/reload", String::new()).await;
+        assert!(reply.status == status && reply.body.contains("field params") == (status == 500), "{reply:?}");
+        expect_groups(&node, json!([["g", 60]])).await;
+        node.stop().await;
+    }
+}

@@ -1,5 +1,6 @@
 //! The settings reference matches the code, and invalid settings are rejected with helpful messages.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
@@ -74,6 +75,7 @@ fn invalid_flags_variables_and_buckets_exit_with_code_2() {
         (&[], &["--enable-admin-api", "--shards", "0"], "flag --shards: must be from 1"),
         (&[], &["--log-level", "loud"], "flag --log-level: expected error, warn"),
         (&[("METROLITH_HTTP", "x")], &[], "environment variable METROLITH_HTTP: expected an address such as"),
+        (&[(concat!("METROLITH", "_WEB_CONFIG"), "x")], &[], "did you mean METROLITH_WEB_CONFIG_FILE?"),
         (&[], &["--bucket", "s3:/metrics"], "setting bucket: open bucket \"s3:/metrics\": no scheme"),
         (&[], &["--bucket", "ftp://metrics"], "unknown scheme \"ftp\", expected file, s3, gs, az or memory"),
         (&[], &["--shrads", "1"], "unexpected argument '--shrads' found"),
@@ -91,6 +93,33 @@ fn invalid_flags_variables_and_buckets_exit_with_code_2() {
     // Kubernetes sets this variable for a service named metrolith.
     let (message, code) = run(dir.path(), &[("METROLITH_PORT", "tcp://10.0.0.1:9009")], &["config", "check", "m.yaml"]);
     assert_eq!((message.as_str(), code), ("", Some(0)));
+}
+
+/// Adds the names of the variables that the files below `path` mention.
+fn find_variables(path: &Path, found: &mut BTreeSet<String>) {
+    if path.is_dir() {
+        let entries = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+        let is_skipped = |path: &Path| ["node_modules", "misspelling_tests.rs"].iter().any(|name| path.ends_with(name));
+        return entries.filter(|path| !is_skipped(path)).for_each(|path| find_variables(&path, found));
+    }
+    let text = String::from_utf8_lossy(&std::fs::read(path).unwrap()).into_owned();
+    let words = text.split(|c: char| !c.is_ascii_uppercase() && !c.is_ascii_digit() && c != '_');
+    found.extend(words.filter(|word| word.starts_with("METROLITH_") && !word.ends_with('_')).map(str::to_owned));
+}
+
+#[test]
+fn no_variable_of_the_project_stops_a_node() {
+    let (dir, mut found) = (tempfile::tempdir().unwrap(), BTreeSet::new());
+    for part in "Makefile .ci .github benches chaos/src deploy docs examples scripts src tests ui/tests".split(' ') {
+        find_variables(&crate::support::root().join(part), &mut found);
+    }
+    let flags = metrolith::config::docs::flags();
+    let settings = Vec::from_iter(flags.iter().map(|(_, flag, _)| flag.replace('-', "_").to_uppercase()));
+    found.retain(|name| !settings.iter().any(|setting| name.strip_prefix("METROLITH_") == Some(setting)));
+    let variables = Vec::from_iter(found.iter().map(|name| (name.as_str(), "tcp://10.0.0.1:9009")));
+    std::fs::write(dir.path().join("m.yaml"), "").unwrap();
+    let outcome = run(dir.path(), &variables, &["config", "check", "m.yaml"]);
+    assert_eq!(outcome, (String::new(), Some(0)), "add the variable to src/config/config/strays.rs");
 }
 
 #[test]

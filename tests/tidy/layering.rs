@@ -17,9 +17,9 @@ const CRATE_ROOTS: [&str; 3] = ["lib", "main", "build"];
 
 /// Modules restricted to a subset of their predecessors.
 const RESTRICTED: [(&str, &[&str]); 3] = [
-    ("config", &["error", "model", "yaml", "promql", "memory"]),
+    ("config", &["error", "model", "yaml", "ignored", "promql", "memory"]),
     ("promql", &["error", "codec", "model"]),
-    ("rules", &["error", "model", "yaml", "template", "promql"]),
+    ("rules", &["error", "model", "yaml", "ignored", "template", "promql"]),
 ];
 
 /// Modules that must not import each other; `ingest` connects them.

@@ -1,7 +1,9 @@
 //! Finds rule files whose metrics all go to another tenant, as when a sender sets `X-Scope-OrgID`.
 //!
 //! *Invariants:* it reads no samples, and nothing at all while there is only one tenant. Groups that a tenant has
-//! uploaded are not judged, because a new tenant may have rules before it has samples.
+//! uploaded are not judged.
+//!
+//! *Not here:* groups whose tenants have no samples at all (`ruler::group_task`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,7 +45,7 @@ pub async fn watch_rule_inputs(sources: Arc<Sources>) {
 }
 
 async fn check(sources: &Sources) -> Result<Option<Problem>, Error> {
-    let (config, own) = (&sources.ingest.config, sources.ingest.config.files_tenant());
+    let (config, own) = (&sources.ingest.config, sources.ingest.config.reloaded().config.rules_tenant());
     let mut others = BTreeSet::of(sources.meta.views.current().tables.keys().cloned());
     for shard in sources.ingest.flusher.shards.all().iter() {
         others.extend(shard.state.lock_read().head.tenants().map(|(_, tenant)| tenant.clone()));

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use crate::alerting::replicated::command::DeleteGroups;
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::alerting::ruler::posted::{define, set_group};
+use crate::alerting::ruler::rule_files::check_move;
 use crate::alerting::{Client, Definition, GroupKey, GroupOrigin};
 use crate::config::LiveConfig;
 use crate::model::TenantId;
@@ -65,8 +66,21 @@ fn without_empty_durations(mut object: Value) -> Value {
     object
 }
 
+fn is_of_object(key: &GroupKey) -> bool {
+    key.origin == GroupOrigin::Api && key.namespace.starts_with(RULE_NAMESPACE_PREFIX)
+}
+
+/// Fails while the groups of objects must stay in the tenant that they have.
+pub(super) fn check_tenant(client: &Client, config: &LiveConfig) -> Result<(), String> {
+    let config = &config.reloaded().config;
+    match config.rules_follow_scrapes() && !config.operator.tenant_per_namespace {
+        true => check_move(client, &config.rules_tenant(), is_of_object),
+        false => Ok(()),
+    }
+}
+
 /// `wanted` is `None` while this node's list may be incomplete or outdated.
-pub(super) async fn keep(client: &Client, mut wanted: watch::Receiver<Option<Arc<Wanted>>>) {
+pub(super) async fn keep(client: &Client, config: &LiveConfig, mut wanted: watch::Receiver<Option<Arc<Wanted>>>) {
     let mut handled: Option<Arc<Wanted>> = None;
     loop {
         let is_leader = client.group().is_some_and(|group| group.is_leader());
@@ -77,7 +91,7 @@ pub(super) async fn keep(client: &Client, mut wanted: watch::Receiver<Option<Arc
         if let Some(current) = current {
             let is_due =
                 |owner: &Owner| is_leader || handled.as_ref().is_none_or(|old| old.get(owner) != current.get(owner));
-            match timeout(PASS_TIMEOUT, Box::pin(pass(client, &current, &is_due))).await {
+            match timeout(PASS_TIMEOUT, Box::pin(pass(client, config, &current, &is_due))).await {
                 Ok(Ok(())) => handled = Some(current),
                 Ok(Err(error)) => tracing::warn!(error, "cannot apply PrometheusRules, trying again"),
                 Err(_) => tracing::warn!("PrometheusRules are not all applied yet, going on"),
@@ -88,13 +102,20 @@ pub(super) async fn keep(client: &Client, mut wanted: watch::Receiver<Option<Arc
     }
 }
 
-async fn pass(client: &Client, wanted: &Wanted, is_due: &(dyn Fn(&Owner) -> bool + Sync)) -> Result<(), String> {
+async fn pass(
+    client: &Client,
+    config: &LiveConfig,
+    wanted: &Wanted,
+    is_due: &(dyn Fn(&Owner) -> bool + Sync),
+) -> Result<(), String> {
     client.wait_for_replica().await.map_err(|e| e.to_string())?;
     client.barrier().await.map_err(|e| e.to_string())?;
+    // The replica may have been behind when `wanted` was listed.
+    check_tenant(client, config)?;
+    let invalid =
+        BTreeSet::of(wanted.iter().filter(|(_, groups)| groups.is_none()).map(|((_, namespace), _)| namespace));
     let is_replaced = |key: &&GroupKey| {
-        let owner = (key.tenant.clone(), key.namespace.clone());
-        let is_of_object = key.origin == GroupOrigin::Api && key.namespace.starts_with(RULE_NAMESPACE_PREFIX);
-        is_of_object && !matches!(wanted.get(&owner), Some(None)) && is_due(&owner)
+        is_of_object(key) && !invalid.contains(&key.namespace) && is_due(&(key.tenant.clone(), key.namespace.clone()))
     };
     let mut surplus = BTreeSet::of(client.state.read().groups.keys().filter(is_replaced).cloned());
     let mut outcome = Ok(());

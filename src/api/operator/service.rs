@@ -74,7 +74,7 @@ pub async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<RulerConte
             }
         }
     };
-    tokio::join!(read, rules::keep(&ruler.client, receiver));
+    tokio::join!(read, rules::keep(&ruler.client, &ruler.writer.ingest.config, receiver));
 }
 
 async fn restore(documents: &mut Documents, file: &StateFile<Vec<u8>>) -> io::Result<()> {
@@ -269,12 +269,17 @@ impl Reader {
     fn rule_groups(&mut self) -> Option<Wanted> {
         let (Listing { mut objects, is_current, .. }, config) =
             (self.list((STABLE, "prometheusrules")), self.config.clone());
+        if let Err(reason) = rules::check_tenant(&self.ruler.client, &config) {
+            self.reject("changes of prometheusrules", reason, None);
+            return None;
+        }
+        let configured = config.reloaded().config.rules_tenant();
         let (mut before, mut wanted, mut counts) = (std::mem::take(&mut self.rules), Wanted::new(), BTreeMap::new());
         let name_of = |object: &Document| format!("{}/{}", object.metadata.namespace, object.metadata.name);
         // At a tenant's limit, the newcomer is refused.
         objects.sort_by_cached_key(|object| !before.contains_key(&name_of(object)));
         for object in objects {
-            let (name, Some(tenant)) = (name_of(&object), self.tenant_of(&object, &config.rule_files_tenant)) else {
+            let (name, Some(tenant)) = (name_of(&object), self.tenant_of(&object, configured.as_str())) else {
                 continue;
             };
             let known = before.remove(&name).filter(|(known, _)| Arc::ptr_eq(known, &object));

@@ -13,7 +13,7 @@ use super::swap::{has_prometheus_data, is_swap};
 use crate::config::environment::Variables;
 use crate::config::storage::Adoption;
 use crate::config::{Config, Error};
-use crate::node::is_data_dir;
+use crate::node::{is_data_dir, is_watched};
 use crate::store::layout::OWNER;
 
 /// The variables with which an image changes a default.
@@ -101,13 +101,16 @@ pub(super) fn check_mount(config: &Config, variables: Variables<'_>) -> Result<(
     Ok(())
 }
 
+/// Refuses a flag that promises reloads for a file whose changes the node would not notice.
+pub(super) fn check_reloads(flags: &Flags, file: Option<&Path>) -> Result<(), Error> {
+    let Some(flag) = flags.auto_reload.filter(|_| !file.is_some_and(is_watched)) else { return Ok(()) };
+    let message = "only a file in a ConfigMap or Secret is watched: remove the flag, and send SIGHUP after a change";
+    Err(Error::Flag { flag: flag.trim_start_matches('-').into(), message: message.into() })
+}
+
 /// Warns of the flags that mean less than in Prometheus, because of how the node began.
 pub(super) fn unadopted(config: &Config, flags: &Flags, adoption: Adoption) -> Vec<String> {
     let mut warnings = Vec::new();
-    if flags.has_native_histograms && !adoption.adds_native_histograms {
-        let advice = "they are always stored; to scrape them, set global.scrape_native_histograms";
-        warnings.push(format!("--enable-feature=native-histograms has no effect: {advice}"));
-    }
     let has_size = flags.settings.iter().any(|(key, _)| key == "limits.retention_size");
     if has_size && config.limits.rollups && !adoption.spares_rollups {
         warnings.push("rollups count towards --storage.tsdb.retention.size: see --limits-rollups".into());
@@ -197,6 +200,16 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let config = Config { data_dir: directory(root.path(), "data", BLOCK), ..Config::default() };
         assert!(check(&config, &Flags::default()).unwrap_err().to_string().contains("holds Prometheus' data"));
+    }
+
+    #[test]
+    fn automatic_reloads_need_a_file_that_is_watched() {
+        let dir = tempfile::tempdir().unwrap();
+        let flags = Flags { auto_reload: Some("--config.auto-reload"), ..Flags::default() };
+        let check = || check_reloads(&flags, Some(&dir.path().join("prometheus.yml")));
+        assert!(check().unwrap_err().to_string().starts_with("flag --config.auto-reload: "));
+        std::os::unix::fs::symlink("..1", dir.path().join("..data")).unwrap();
+        assert!(check().is_ok());
     }
 
     #[test]

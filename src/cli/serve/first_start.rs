@@ -1,6 +1,6 @@
 //! Remembers that a node began with a command line of Prometheus, which then means what it does there.
 //!
-//! *Invariants:* only a new node gets the file, so an upgrade changes nothing that a node keeps or scrapes. A new node
+//! *Invariants:* only a new node gets the file, so an upgrade changes nothing that a node keeps. A new node
 //! that may meet stored samples, in a cluster or a bucket, takes no retention from Prometheus' file.
 //!
 //! *Not here:* the effect on the settings (`config::storage`), the import (`swap`).
@@ -61,7 +61,8 @@ pub(super) fn adoption(first: Option<FirstStart>, flags: &Flags) -> Adoption {
     Adoption {
         sets_retention: first.is_some_and(|first| first.is_founder && first.had_empty_bucket),
         spares_rollups: first.is_some_and(|first| first.is_founder),
-        adds_native_histograms: first.is_some() && flags.has_native_histograms,
+        adds_native_histograms: flags.has_native_histograms,
+        adds_scrape_metrics: flags.has_scrape_metrics,
         disk_bytes: Some(disk_bytes),
     }
 }
@@ -93,6 +94,6 @@ mod tests {
         std::fs::write(config.data_dir.join("node.json"), "{}").unwrap();
         assert_eq!(adopted(&config), [true; 3], "a restart");
         FirstStart::file(&config).remove().unwrap();
-        assert_eq!(adopted(&config), [false; 3], "an upgrade");
+        assert_eq!(adopted(&config), [false, false, true], "an upgrade");
     }
 }

@@ -1,6 +1,6 @@
 //! Reads the flags of Prometheus' command line, so that Metrolith can take its place in a unit or a Compose file.
 //!
-//! *Invariants:* a flag has its effect, warns, or is refused. It is refused if ignoring it would fill a disk.
+//! *Invariants:* a flag has its effect or is refused, unless `ignored` lists it.
 //!
 //! *Not here:* Metrolith's own flags (`serve`), the choice of a data directory (`defaults`).
 
@@ -11,7 +11,8 @@ use clap::{Arg, ArgAction, ArgMatches};
 
 use crate::config::features::FEATURES;
 use crate::config::scrape::parse_size;
-use crate::config::{Config, Feature};
+use crate::config::{Config, Feature, closest};
+use crate::ignored::Place;
 
 #[derive(Clone, Copy)]
 enum Meaning {
@@ -23,17 +24,16 @@ enum Meaning {
     Read(fn(&mut Flags, &str) -> Result<(), String>),
     /// Metrolith always does this.
     Always,
-    /// Has no effect. The text may say why.
+    /// Has no effect, for this reason.
     Ignored(&'static str),
     Refused(&'static str),
 }
 use Meaning::{Always, Ignored, Read, Refused, Setting, Switch};
 
-const NO_CONSOLES: Meaning = Ignored("Metrolith has its own web UI, and no consoles");
-const NO_TSDB: Meaning = Ignored("Metrolith has another storage engine");
 const NO_AGENT: &str = "Metrolith always stores what it sends: replace it by --storage.tsdb.retention.time=2h";
 const ZERO_INGESTION: &str = "created-timestamp-zero-ingestion";
-const UNUSED: Meaning = Ignored("remove it");
+const NO_DELTAS: &str =
+    "otlp-native-delta-ingestion: Metrolith stores deltas as counters: remove it, and query with rate()";
 
 /// The flags that take a value.
 const OPTIONS: &[(&str, Meaning)] = &[
@@ -52,40 +52,7 @@ const OPTIONS: &[(&str, Meaning)] = &[
     ("log.level", Setting("log.level")),
     ("log.format", Setting("log.format")),
     ("storage.tsdb.retention.size", Read(Flags::retention_size)),
-    ("web.remote-write-receiver.accepted-protobuf-messages", Ignored("Metrolith accepts both versions")),
     ("web.cors.origin", Setting("cors_origin")),
-    ("config.auto-reload-interval", Ignored("reload with SIGHUP")),
-    ("web.console.libraries", NO_CONSOLES),
-    ("web.console.templates", NO_CONSOLES),
-    ("web.local-assets", NO_CONSOLES),
-    ("web.user-assets", NO_CONSOLES),
-    ("web.page-title", NO_CONSOLES),
-    ("storage.tsdb.min-block-duration", Ignored("there are no blocks for a Thanos sidecar to upload: set bucket")),
-    ("storage.tsdb.max-block-duration", Ignored("there are no blocks for a Thanos sidecar to upload: set bucket")),
-    ("storage.tsdb.max-block-chunk-segment-size", NO_TSDB),
-    ("storage.tsdb.wal-segment-size", NO_TSDB),
-    ("storage.tsdb.wal-compression-type", NO_TSDB),
-    ("storage.tsdb.head-chunks-write-queue-size", NO_TSDB),
-    ("storage.tsdb.samples-per-chunk", NO_TSDB),
-    ("storage.tsdb.delay-compact-file.path", NO_TSDB),
-    ("storage.agent.path", UNUSED),
-    ("storage.remote.flush-deadline", UNUSED),
-    ("storage.remote.read-sample-limit", UNUSED),
-    ("storage.remote.read-concurrent-limit", UNUSED),
-    ("storage.remote.read-max-bytes-in-frame", UNUSED),
-    ("rules.alert.for-outage-tolerance", Ignored("alerts keep their state across a restart of any length")),
-    ("rules.alert.for-grace-period", Ignored("alerts keep their state across a restart of any length")),
-    ("rules.alert.resend-delay", UNUSED),
-    ("rules.max-concurrent-evals", UNUSED),
-    ("alertmanager.notification-queue-capacity", UNUSED),
-    ("alertmanager.notification-batch-size", UNUSED),
-    ("alertmanager.timeout", Ignored("set timeout in the entry of alerting.alertmanagers")),
-    ("scrape.timestamp-tolerance", UNUSED),
-    ("scrape.discovery-reload-interval", UNUSED),
-    ("auto-gomemlimit.ratio", UNUSED),
-    ("web.read-timeout", UNUSED),
-    ("web.max-connections", UNUSED),
-    ("web.max-notifications-subscribers", UNUSED),
 ];
 
 /// The flags without a value, and what the form `--no-NAME` means.
@@ -95,27 +62,40 @@ const SWITCHES: &[(&str, Meaning, Meaning)] = &[
     ("web.enable-remote-write-receiver", Switch("enable_push_api", true), Switch("enable_push_api", false)),
     ("web.enable-otlp-receiver", Switch("enable_otlp_api", true), Switch("enable_otlp_api", false)),
     ("agent", Refused(NO_AGENT), Always),
-    ("auto-gomaxprocs", Always, UNUSED),
-    ("auto-gomemlimit", Always, UNUSED),
-    ("config.auto-reload", Ignored("reload with SIGHUP"), Always),
-    ("storage.tsdb.no-lockfile", NO_TSDB, Always),
-    ("storage.tsdb.wal-compression", NO_TSDB, NO_TSDB),
-    ("storage.tsdb.allow-overlapping-blocks", NO_TSDB, NO_TSDB),
-    ("storage.tsdb.allow-overlapping-compaction", NO_TSDB, NO_TSDB),
-    ("alertmanager.drain-notification-queue-on-shutdown", UNUSED, UNUSED),
-    ("scrape.adjust-timestamps", UNUSED, UNUSED),
+    ("config.auto-reload", Read(|flags, _| flags.expect_reloads("--config.auto-reload")), Always),
 ];
 
 /// The features outside PromQL for which Metrolith needs no flag.
-const FEATURES_ALWAYS_ON: [&str; 8] = [
-    "auto-gomaxprocs",
-    "auto-gomemlimit",
+const FEATURES_ALWAYS_ON: [&str; 10] = [
     "exemplar-storage",
     "expand-external-labels",
     "new-service-discovery-manager",
+    "no-default-scrape-port",
+    "ooo-native-histograms",
     "otlp-deltatocumulative",
     "promql-at-modifier",
     "promql-negative-offset",
+    "search-api",
+    "utf8-names",
+];
+
+/// The other features outside PromQL that have an effect, or are refused.
+const FEATURES_READ: &[(&str, Meaning)] = &[
+    ("agent", Refused(NO_AGENT)),
+    ("otlp-native-delta-ingestion", Refused(NO_DELTAS)),
+    ("remote-write-receiver", Switch("enable_push_api", true)),
+    ("otlp-write-receiver", Switch("enable_otlp_api", true)),
+    ("st-storage", Switch("scrape_start_timestamps", true)),
+    (
+        ZERO_INGESTION,
+        Read(|flags, _| {
+            flags.has_zero_ingestion = true;
+            flags.switch("scrape_start_timestamps", true)
+        }),
+    ),
+    ("native-histograms", Read(|flags, _| turn_on(&mut flags.has_native_histograms))),
+    ("extra-scrape-metrics", Read(|flags, _| turn_on(&mut flags.has_scrape_metrics))),
+    ("auto-reload-config", Read(|flags, _| flags.expect_reloads("--enable-feature=auto-reload-config"))),
 ];
 
 #[derive(Debug, Default, PartialEq)]
@@ -127,6 +107,9 @@ pub(super) struct Flags {
     pub config_file: Option<PathBuf>,
     pub tsdb_path: Option<PathBuf>,
     pub has_native_histograms: bool,
+    pub has_scrape_metrics: bool,
+    /// The flag that asks for a reload whenever the file changes.
+    pub auto_reload: Option<&'static str>,
     /// Prometheus would store a zero at each start timestamp.
     pub has_zero_ingestion: bool,
     /// Dotted keys with their texts.
@@ -136,9 +119,12 @@ pub(super) struct Flags {
 
 /// The name, the meaning, and whether it takes a value.
 fn all() -> impl Iterator<Item = (String, Meaning, bool)> {
-    let options = OPTIONS.iter().map(|(name, meaning)| ((*name).to_owned(), *meaning, true));
-    let forms = |(name, on, off): &(&str, Meaning, Meaning)| [((*name).to_owned(), *on), (format!("no-{name}"), *off)];
-    options.chain(SWITCHES.iter().flat_map(forms).map(|(name, meaning)| (name, meaning, false)))
+    let ignored = |place: Place| place.names().filter_map(move |name| Some((name, Ignored(place.reason(name)?))));
+    let options = OPTIONS.iter().copied().chain(ignored(Place::Flag));
+    let switches =
+        SWITCHES.iter().copied().chain(ignored(Place::Switch).map(|(name, meaning)| (name, meaning, meaning)));
+    let forms = |(name, on, off): (&str, _, _)| [(name.to_owned(), on, false), (format!("no-{name}"), off, false)];
+    options.map(|(name, meaning)| (name.to_owned(), meaning, true)).chain(switches.flat_map(forms))
 }
 
 /// Some flags are spelled like the keys that identify Metrolith's own.
@@ -157,6 +143,23 @@ fn set_path(place: &mut Option<PathBuf>, path: &str) -> Result<(), String> {
     place.replace(path.into()).map_or(Ok(()), |_| Err("is given twice".into()))
 }
 
+fn turn_on(place: &mut bool) -> Result<(), String> {
+    *place = true;
+    Ok(())
+}
+
+/// What a feature outside PromQL means.
+fn feature(name: &str) -> Result<Meaning, String> {
+    let read = FEATURES_READ.iter().find(|(known, _)| *known == name).map(|(_, meaning)| *meaning);
+    read.or_else(|| Place::Feature.reason(name).map(Ignored)).ok_or_else(|| {
+        let applied = FEATURES_READ.iter().map(|(known, _)| *known).chain(FEATURES.map(|(_, known)| known));
+        let known = Vec::from_iter(applied.chain(FEATURES_ALWAYS_ON).chain(Place::Feature.names()));
+        let advice =
+            closest(name, &known).map_or_else(|| ": remove it".into(), |near| format!(", did you mean {near:?}?"));
+        format!("unknown feature {name:?}{advice}")
+    })
+}
+
 impl Flags {
     /// The file that Prometheus reads without `--config.file`.
     pub(super) fn default_file(&self) -> Option<PathBuf> {
@@ -168,18 +171,25 @@ impl Flags {
         for (name, meaning, _) in all() {
             for value in matches.get_many::<String>(&id(&name)).into_iter().flatten() {
                 flags.are_given = true;
-                let outcome = match meaning {
-                    Setting(key) => flags.set(key, value),
-                    Switch(key, is_on) => flags.switch(key, is_on),
-                    Read(read) => read(&mut flags, value),
-                    Always => Ok(()),
-                    Ignored(advice) => flags.ignore(&format!("--{name}"), advice),
-                    Refused(reason) => Err(reason.to_owned()),
-                };
+                let outcome = flags.apply(&format!("--{name}"), meaning, value);
                 outcome.map_err(|reason| format!("--{name}: {reason}"))?;
             }
         }
         Ok(flags)
+    }
+
+    fn apply(&mut self, flag: &str, meaning: Meaning, value: &str) -> Result<(), String> {
+        match meaning {
+            Setting(key) => self.set(key, value),
+            Switch(key, is_on) => self.switch(key, is_on),
+            Read(read) => read(self, value),
+            Always => Ok(()),
+            Ignored(reason) => {
+                self.warnings.push(format!("{flag} has no effect: {reason}"));
+                Ok(())
+            }
+            Refused(reason) => Err(reason.to_owned()),
+        }
     }
 
     /// Counting from start timestamps has the effect of Prometheus' zeros. The feature is added after loading, because
@@ -207,8 +217,8 @@ impl Flags {
         self.set(key, &text)
     }
 
-    fn ignore(&mut self, flag: &str, advice: &str) -> Result<(), String> {
-        self.warnings.push(format!("{flag} has no effect: {advice}"));
+    fn expect_reloads(&mut self, flag: &'static str) -> Result<(), String> {
+        self.auto_reload = Some(flag);
         Ok(())
     }
 
@@ -231,41 +241,16 @@ impl Flags {
 
     /// Features of PromQL go to `query.features`, which refuses a misspelt one.
     fn enable(&mut self, names: &str) -> Result<(), String> {
-        for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-            let is_promql = FEATURES.iter().any(|(_, known)| *known == name) || name.starts_with("promql-");
-            let advice = match name {
-                _ if FEATURES_ALWAYS_ON.contains(&name) => continue,
-                _ if is_promql => {
-                    let known = self.settings.iter().position(|(key, _)| key == "query.features");
-                    let known = known.map(|at| self.settings.remove(at).1 + ",").unwrap_or_default();
-                    self.set("query.features", &(known + name))?;
-                    continue;
-                }
-                "agent" => return Err(NO_AGENT.into()),
-                "remote-write-receiver" => {
-                    self.switch("enable_push_api", true)?;
-                    continue;
-                }
-                "otlp-write-receiver" => {
-                    self.switch("enable_otlp_api", true)?;
-                    continue;
-                }
-                "native-histograms" => {
-                    self.has_native_histograms = true;
-                    continue;
-                }
-                "st-storage" | ZERO_INGESTION => {
-                    self.has_zero_ingestion |= name == ZERO_INGESTION;
-                    // Both features may be given.
-                    self.settings.retain(|(key, _)| key != "scrape_start_timestamps");
-                    self.set("scrape_start_timestamps", "true")?;
-                    continue;
-                }
-                "extra-scrape-metrics" => "set global.extra_scrape_metrics",
-                "auto-reload-config" => "reload with SIGHUP",
-                _ => "remove it",
-            };
-            self.ignore(&format!("--enable-feature={name}"), advice)?;
+        for name in
+            names.split(',').map(str::trim).filter(|name| !name.is_empty() && !FEATURES_ALWAYS_ON.contains(name))
+        {
+            if FEATURES.iter().any(|(_, known)| *known == name) || name.starts_with("promql-") {
+                let known = self.settings.iter().position(|(key, _)| key == "query.features");
+                let known = known.map(|at| self.settings.remove(at).1 + ",").unwrap_or_default();
+                self.set("query.features", &(known + name))?;
+            } else {
+                self.apply(&format!("--enable-feature={name}"), feature(name)?, "")?;
+            }
         }
         Ok(())
     }
@@ -343,7 +328,7 @@ mod tests {
 
     #[test]
     fn a_flag_without_effect_warns() {
-        for line in ["--web.console.templates=a", "--config.auto-reload", "--enable-feature=old-ui"] {
+        for line in ["--web.console.templates=a", "--no-scrape.adjust-timestamps", "--enable-feature=old-ui"] {
             let Flags { settings, warnings, .. } = read(line).unwrap();
             assert!(settings.is_empty() && warnings.len() == 1, "{warnings:?}");
             assert!(warnings[0].starts_with(line.trim_end_matches("=a")), "{warnings:?}");
@@ -359,6 +344,8 @@ mod tests {
             ("--enable-feature=promql-per-step-stat", "--enable-feature: unknown feature"),
             ("--web.listen-address=9090", "--web.listen-address: expected an address"),
             ("--web.enable-lifecycle --no-web.enable-lifecycle", "--no-web.enable-lifecycle: enable_reload_api takes"),
+            ("--enable-feature=native-histogram", "--enable-feature: unknown feature \"native-histogram\", did you"),
+            ("--enable-feature=otlp-native-delta-ingestion", "--enable-feature: otlp-native-delta-ingestion: "),
             ("--agent", "--agent: Metrolith always stores"),
         ] {
             let error = read(line).unwrap_err();

@@ -57,11 +57,6 @@ impl Alerting {
         self.alertmanagers.iter_mut().flat_map(|config| config.expandable().files)
     }
 
-    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        let warnings = self.alertmanagers.iter().flat_map(|config| config.http_config().warnings());
-        warnings.map(|warning| format!("alerting: {warning}"))
-    }
-
     /// Returns the first validation error, if any.
     pub fn validation_error(&self) -> Option<String> {
         let relabel_error = self.alert_relabel_configs.iter().find_map(Relabel::validation_error);

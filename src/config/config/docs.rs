@@ -1,6 +1,8 @@
 //! Generates `docs/configuration.md`, the help of flags and the API's list of settings from the setting definitions.
 //!
 //! *Invariants:* the page matches the code; `tests/project/settings.rs` compares it with the committed file.
+//!
+//! *Not here:* the definitions (`settings`, `ignored`).
 
 use std::fmt::Write;
 
@@ -8,6 +10,7 @@ use serde::Serialize;
 
 use super::section::SettingsSection;
 use super::{Config, LoadedConfig, flag_name, values_of};
+use crate::ignored::IGNORED;
 
 const PAGE_HEADER: &str = "\
 # Configuration
@@ -16,7 +19,9 @@ const PAGE_HEADER: &str = "\
 
 `metrolith serve --config FILE` reads a YAML file. Every key is also an environment variable and a flag: for example,
 `query.max_samples` is `METROLITH_QUERY_MAX_SAMPLES` and `--query-max-samples`. Flags override variables, which override
-the file. An unknown key outside `overrides` is rejected, with the closest known key as a suggestion; unknown variables are ignored.
+the file. A setting has its effect, or stops the start by name: an unknown key or `METROLITH_` variable is an error, which suggests the
+closest known name. Only [these settings of other systems](#without-effect) are ignored. Variables that the file refers to, those of the
+other commands, and those that Kubernetes sets for a service are no error.
 `metrolith config check FILE` loads a file as `serve` would and reports errors with their location. Both commands exit
 with code 2 on invalid settings.
 
@@ -52,7 +57,7 @@ const PAGE_FOOTER: &str = "
 ## overrides
 
 Per-tenant overrides of `limits`: a map from tenant to any of the limits above, as in the
-`overrides` of a Mimir runtime file. A limit Metrolith does not have is skipped with a warning in the log.
+`overrides` of a Mimir runtime file. A limit that Metrolith does not have is an error, unless it is [without effect](#without-effect).
 A tenant inherits the limits that it does not set, whether they come from the file, a variable or a flag.
 It inherits `retention`, `retention_1h`, `retention_rules`, `retention_size` and `rollups` only from the file. A flag or variable for one of
 them gives a warning, or an error if the tenant could lose samples that the flag would keep.
@@ -72,6 +77,15 @@ Labels added to outgoing alerts and [samples](sending.md#external-labels) that d
 ## global, scrape_configs, scrape_config_files, remote_write, remote_read, otlp
 
 As in Prometheus, so the file may be a `prometheus.yml`: see [scraping](scraping.md), [sending](sending.md), [other servers](servers.md) and [OTLP](otlp.md).
+";
+
+const IGNORED_HEADER: &str = "
+## Without effect
+
+These settings of Prometheus, Alertmanager, Mimir, Thanos and vmalert load with a warning, because they cannot change a result, a page or a right.
+
+| in | name | why |
+|---|---|---|
 ";
 
 /// Renders the complete page.
@@ -100,6 +114,10 @@ pub fn markdown() -> String {
         let _ = writeln!(page, "| `{key}` | {kind} | {default} | {bound} | {} |", one_line(setting.doc));
     });
     page.push_str(PAGE_FOOTER);
+    page.push_str(IGNORED_HEADER);
+    for (place, names, reason) in IGNORED {
+        let _ = writeln!(page, "| {} | `{}` | {reason} |", place.title(), names.replace(' ', "`, `"));
+    }
     page
 }
 

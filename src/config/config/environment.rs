@@ -1,9 +1,8 @@
 //! Environment variables, as settings (`METROLITH_QUERY_TIMEOUT`) and inside the file (`${BUCKET_PASSWORD}`).
 //!
-//! *Invariants:* variables are expanded after parsing, so their contents are never interpreted as YAML. Variables that
-//! match no setting are ignored, because Kubernetes sets `METROLITH_PORT` for a service named metrolith.
+//! *Invariants:* variables are expanded after parsing, so their contents are never interpreted as YAML.
 //!
-//! *Not here:* precedence (`Config::load`).
+//! *Not here:* precedence (`Config::load`), variables that mean nothing (`strays`).
 
 /// Finds a variable by its name.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;

@@ -190,6 +190,10 @@ impl HttpConfig {
         }
         if let Some(basic) = &self.basic_auth {
             one_source("username", &basic.username, &basic.username_file).map_err(within("basic_auth"))?;
+            one_source("password", &basic.password.0, &basic.password_file).map_err(within("basic_auth"))?;
+        }
+        if let Some(auth) = &self.authorization {
+            one_source("credentials", &auth.credentials.0, &auth.credentials_file).map_err(within("authorization"))?;
         }
         if let Some(oauth2) = &self.oauth2 {
             oauth2.validate().map_err(within("oauth2"))?;
@@ -201,39 +205,17 @@ impl HttpConfig {
             let values = header.values.iter().chain(header.secrets.iter().map(|secret| &secret.0));
             validate_header(name, values).map_err(within("http_headers"))?;
         }
-        self.tls_config.validate().map_err(within("tls_config"))?;
+        self.tls_config.validate_pair().and(self.tls_config.validate()).map_err(within("tls_config"))?;
         self.proxy.validate()
     }
 
-    /// Also rejects, as Prometheus does, what earlier releases accepted in `alerting`.
+    /// Also rejects, as Prometheus does, what only `alerting` accepts.
     pub fn validate_strictly(&self) -> Result<(), String> {
         self.validate()?;
-        if let Some(basic) = &self.basic_auth {
-            one_source("password", &basic.password.0, &basic.password_file).map_err(within("basic_auth"))?;
+        match self.authorization.as_ref().is_some_and(|auth| auth.kind.trim().eq_ignore_ascii_case("basic")) {
+            true => Err("authorization: type cannot be Basic: use basic_auth".into()),
+            false => Ok(()),
         }
-        if let Some(auth) = &self.authorization {
-            one_source("credentials", &auth.credentials.0, &auth.credentials_file).map_err(within("authorization"))?;
-            if auth.kind.trim().eq_ignore_ascii_case("basic") {
-                return Err("authorization: type cannot be Basic: use basic_auth".into());
-            }
-        }
-        self.tls_config.validate_pair().map_err(within("tls_config"))
-    }
-
-    /// Settings without effect. Prometheus rejects them, but configurations of earlier releases may have them.
-    pub(super) fn warnings(&self) -> impl Iterator<Item = &'static str> + use<> {
-        let has_both = |text: &Secret, file: &Option<PathBuf>| !text.0.is_empty() && file.is_some();
-        let password = self.basic_auth.as_ref().is_some_and(|basic| has_both(&basic.password, &basic.password_file));
-        let credentials =
-            self.authorization.as_ref().is_some_and(|auth| has_both(&auth.credentials, &auth.credentials_file));
-        let warnings = [
-            password.then_some("basic_auth: password is ignored, because password_file is set"),
-            credentials.then_some("authorization: credentials is ignored, because credentials_file is set"),
-            self.tls_config
-                .has_half_a_pair()
-                .then_some("tls_config: no client certificate is sent: set both cert_file and key_file"),
-        ];
-        warnings.into_iter().flatten()
     }
 }
 
@@ -470,14 +452,15 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_earlier_releases_ignored_give_a_warning() {
-        for (settings, warnings) in [
-            ("basic_auth: {password: p, password_file: f}", 1),
-            ("authorization: {type: Basic, credentials: c, credentials_file: f}", 1),
-            ("tls_config: {cert_file: f}", 1),
-            ("basic_auth: {password: 007, password_file: ''}", 0),
+    fn a_credential_that_would_go_unused_is_an_error() {
+        for (settings, is_valid) in [
+            ("basic_auth: {password: p, password_file: f}", false),
+            ("authorization: {credentials: c, credentials_file: f}", false),
+            ("tls_config: {cert_file: f}", false),
+            ("authorization: {type: Basic, credentials: c}", true),
+            ("basic_auth: {password: 007, password_file: ''}", true),
         ] {
-            assert_eq!(load(settings).unwrap().warnings.len(), warnings, "{settings}");
+            assert_eq!(load(settings).is_ok(), is_valid, "{settings}");
         }
     }
 

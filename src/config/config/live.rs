@@ -313,11 +313,6 @@ impl LiveConfig {
     /// Reads file, variables and flags again.
     pub fn prepare_reload(&self) -> Result<Reload, Error> {
         let loaded = (self.0.loader)()?;
-        // A start skips an invalid entry. Here it would end the sending of one that works.
-        let (old, new) = (&self.reloaded().config.scraping.remote_write, &loaded.config.scraping.remote_write);
-        if new.errors.len() > old.errors.len() {
-            return Err(Error::InvalidSetting { key: "remote_write".into(), message: new.errors.join("; ") });
-        }
         // Built-in alerts go to the tenant of the rule files, which changes only with a restart.
         let alerting = Config { rule_files_tenant: self.rule_files_tenant.clone(), ..loaded.config.clone() };
         let prepared = self.0.prepare_alerting.get().map(|prepare| prepare(&alerting)).transpose();

@@ -25,7 +25,7 @@ section! {
         /// A label selector for those namespaces. Empty means all.
         namespace_selector: String = String::new();
         /// Whether an object belongs to the tenant named like its namespace, and discovers only there. Otherwise
-        /// jobs belong to `scrape_tenant`, and rules to `rule_files_tenant`.
+        /// jobs belong to `scrape_tenant`, and rules to the tenant of `rule_files`.
         tenant_per_namespace: bool = false;
         /// Objects in these namespaces may use the node's files, sockets and credentials, and discover everywhere.
         /// Their authors can read every Secret that the node may read.

@@ -3,8 +3,7 @@
 //! *Terms:* the entries that name one `tenant` are its *replicas*. An entry without a tenant is a *secondary*: as in
 //! Prometheus, its series are added to those of `scrape_tenant`.
 //!
-//! *Invariants:* `Debug` shows no secret. An invalid secondary costs only itself, because earlier releases ignored the
-//! section. An invalid replica is an error, because its tenant would look empty.
+//! *Invariants:* `Debug` shows no secret.
 //!
 //! *Not here:* reading (`query::servers`).
 
@@ -65,43 +64,33 @@ pub(super) struct RawRemoteRead(Vec<RawEntry>);
 struct RawEntry {
     line: usize,
     has_tenant: bool,
-    config: Result<ServerConfig, String>,
+    config: ServerConfig,
 }
 
 impl RawRemoteRead {
-    pub(super) fn read(entry: Entry<'_>) -> Self {
+    pub(super) fn read(entry: Entry<'_>) -> Result<Self, String> {
+        let items = entry.value.items().map_err(|e| syntax::explain(e.at(entry.line, entry.key)))?;
         let read = |value| {
-            let item = Entry { value, ..entry };
+            let config = syntax::value(Entry { value, ..entry })?;
             let has_tenant = value.merged_entries().is_ok_and(|all| all.iter().any(|field| field.key == "tenant"));
-            RawEntry { line: value.position.line, has_tenant, config: syntax::value(item) }
+            Ok(RawEntry { line: value.position.line, has_tenant, config })
         };
-        Self(match entry.value.items() {
-            Ok(items) => items.iter().map(read).collect(),
-            Err(e) => vec![RawEntry { config: Err(syntax::explain(e.at(entry.line, entry.key))), ..read(entry.value) }],
-        })
+        items.iter().map(read).collect::<Result<_, String>>().map(Self)
     }
 
-    /// Also returns warnings.
     pub(super) fn load(
         self,
         directory: &Path,
         scrape_tenant: &TenantId,
         variables: Variables<'_>,
-    ) -> Result<(RemoteRead, Vec<String>), String> {
-        let (mut section, mut warnings) = (RemoteRead::default(), Vec::new());
-        for RawEntry { line, has_tenant, config } in self.0 {
-            let added = config.and_then(|mut config| {
-                let expanded = config.expandable().resolve(directory, variables);
-                let added = expanded.and_then(|()| section.add(config, has_tenant, scrape_tenant));
-                added.map_err(|reason| format!("line {line}: remote_read: {reason}"))
-            });
-            match added {
-                Err(e) if has_tenant => return Err(e),
-                Err(e) => warnings.push(format!("{e} (queries do not read this entry of remote_read)")),
-                Ok(()) => {}
-            }
+    ) -> Result<RemoteRead, String> {
+        let mut section = RemoteRead::default();
+        for RawEntry { line, has_tenant, mut config } in self.0 {
+            let expanded = config.expandable().resolve(directory, variables);
+            let added = expanded.and_then(|()| section.add(config, has_tenant, scrape_tenant));
+            added.map_err(|reason| format!("line {line}: remote_read: {reason}"))?;
         }
-        Ok((section, warnings))
+        Ok(section)
     }
 }
 
@@ -181,8 +170,7 @@ mod tests {
         let text = "remote_read:\n\
             - {tenant: eu, url: 'http://a/api/v1/read', headers: {Token: hush}}\n\
             - {tenant: eu, url: 'http://user:hush@b/api/v1/read?key=hush'}\n\
-            - {url: 'http://influx/prom'}\n\
-            - {url: 'influx'}\n";
+            - {url: 'http://influx/prom'}\n";
         let section = Scraping::from_yaml(text).unwrap().remote_read;
         let urls = Vec::from_iter(section.entries().map(|entry| (entry.tenant.as_str(), entry.shown_url())));
         let expected = [("eu", "http://a/api/v1/read"), ("eu", "http://b/api/v1/read"), ("", "http://influx/prom")];
@@ -191,8 +179,9 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_replica_is_an_error() {
+    fn an_invalid_entry_is_an_error() {
         for (entry, reason) in [
+            ("{url: influx}", "line 2: remote_read: url: expected"),
             ("{tenant: eu, url: 'http://a:9090'}", "line 2: remote_read: url: expected"),
             ("{tenant: 'a|b', url: 'http://a/read'}", "tenant"),
             ("{tenant: '', url: 'http://a/read'}", "tenant"),

@@ -1,6 +1,6 @@
 //! Prometheus' section `remote_write`, and the bounds of its backlog.
 //!
-//! *Invariants:* `Debug` shows no secret. An invalid entry costs only itself, because earlier releases ignored the section.
+//! *Invariants:* `Debug` shows no secret.
 //!
 //! *Not here:* sending (`sending`).
 
@@ -12,6 +12,7 @@ use std::time::Duration;
 use url::Url;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::ByteSize;
 use super::aws::AwsLogin;
 use super::de::duration;
 use super::discovery::http_url;
@@ -20,9 +21,7 @@ use super::http::{Expandable, Header, Secret, within};
 use super::inline::{expand_http, with_defaults, with_http_config};
 use super::relabel::{NameScheme, Relabel};
 use super::section::section;
-use super::{ByteSize, syntax};
 use crate::model::TenantId;
-use crate::yaml::Entry;
 
 const V1: &str = "prometheus.WriteRequest";
 const V2: &str = "io.prometheus.write.v2.Request";
@@ -49,8 +48,6 @@ pub enum Sent {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RemoteWrite {
     pub destinations: Vec<Arc<DestinationConfig>>,
-    /// Why the other entries are invalid.
-    pub errors: Vec<String>,
 }
 
 with_http_config! {
@@ -131,29 +128,22 @@ impl SigV4 {
 
 /// The entries as they are written, each with its line.
 #[derive(Debug, Default)]
-pub(super) struct RawRemoteWrite(Vec<Result<(usize, DestinationConfig), String>>);
+pub(super) struct RawRemoteWrite(pub Vec<(usize, DestinationConfig)>);
 
 impl RawRemoteWrite {
-    pub(super) fn read(entry: Entry<'_>) -> Self {
-        Self(match entry.value.items() {
-            Ok(items) => items
-                .iter()
-                .map(|item| Ok((item.position.line, syntax::value(Entry { value: item, ..entry })?)))
-                .collect(),
-            Err(e) => vec![Err(syntax::explain(e.at(entry.line, entry.key)))],
-        })
-    }
-
-    pub(super) fn load(self, directory: &Path, tenant: &TenantId, variables: Variables<'_>) -> RemoteWrite {
+    pub(super) fn load(
+        self,
+        directory: &Path,
+        tenant: &TenantId,
+        variables: Variables<'_>,
+    ) -> Result<RemoteWrite, String> {
         let mut section = RemoteWrite::default();
-        for entry in self.0 {
-            let loaded = entry.and_then(|(line, mut config)| {
-                let expanded = config.expandable().resolve(directory, variables);
-                expanded.and_then(|()| section.add(config, tenant)).map_err(|reason| format!("line {line}: {reason}"))
-            });
-            section.errors.extend(loaded.err());
+        for (line, mut config) in self.0 {
+            let expanded = config.expandable().resolve(directory, variables);
+            let added = expanded.and_then(|()| section.add(config, tenant));
+            added.map_err(|reason| format!("line {line}: remote_write: {reason}"))?;
         }
-        section
+        Ok(section)
     }
 }
 

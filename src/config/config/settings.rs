@@ -109,7 +109,7 @@ section! {
         /// How long such a problem must last before its alert fires.
         builtin_alerts_for: Duration = secs(60), within secs(1), hours(24);
         /// The operator's tenant, whose Alertmanagers get the built-in alerts about nodes, storage and files. These
-        /// alerts name other tenants. Empty means `rule_files_tenant`.
+        /// alerts name other tenants. Empty means `rule_files_tenant` if that is set, and otherwise `anonymous`.
         builtin_alerts_tenant: String = String::new();
         /// Whether to serve the admin API (`/api/v1/admin/…`): flushes, compaction, draining and removing nodes, and
         /// the queries of all tenants.
@@ -135,7 +135,7 @@ section! {
         /// loaded at startup, on SIGHUP and on `POST /-/reload`, and apply to the whole cluster until a node loads
         /// different ones, so give all nodes the same files.
         rule_files: StringList = StringList::default();
-        /// Tenant that the rules in `rule_files` read and write. Empty means `anonymous`.
+        /// Tenant that the rules in `rule_files` read and write. Empty means `scrape_tenant`.
         rule_files_tenant: String = String::new();
         /// Default evaluation interval of rule groups.
         evaluation_interval: Duration = secs(60), within secs(1), hours(24);

@@ -1,14 +1,16 @@
-//! Prometheus' section `storage`, whose retention wins over the flags there, and what else a node adopts.
+//! Prometheus' section `storage`, with its retention and its window for late samples, and what else a node adopts.
 //!
 //! *Invariants:* by default, the section only raises limits. Earlier releases ignored it, and an upgrade must not begin
 //! to delete.
 //!
 //! *Not here:* the flags (`cli::serve::prometheus`), which node adopts what (`cli::serve::first_start`).
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::de::{Error as _, IgnoredAny};
+use serde::{Deserialize, Deserializer};
 
 use super::retention::MIN_SIZE_BYTES;
 use super::scrape::values::{scalar, size};
@@ -27,40 +29,79 @@ pub struct Adoption {
     /// A retention by size turns rollups off. They would push out raw samples for which Prometheus had room.
     pub spares_rollups: bool,
     pub adds_native_histograms: bool,
+    pub adds_scrape_metrics: bool,
     /// `None` where no node runs.
     pub disk_bytes: Option<DiskBytes>,
 }
 
-/// A zero means that the setting is not set. Other keys tune Prometheus' own engine.
+/// A zero means that the setting is not set. `ignored` explains the keys with an underscore.
 #[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub(super) struct Storage {
     tsdb: Tsdb,
+    #[serde(rename = "exemplars")]
+    _exemplars: IgnoredAny,
 }
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct Tsdb {
     retention: Retention,
+    #[serde(deserialize_with = "scalar")]
+    out_of_order_time_window: Duration,
+    #[serde(rename = "stale_series_compaction_threshold")]
+    _stale_series_compaction_threshold: IgnoredAny,
+    #[serde(rename = "chunk_encoding")]
+    _chunk_encoding: IgnoredAny,
 }
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct Retention {
     #[serde(deserialize_with = "scalar")]
     time: Duration,
     #[serde(deserialize_with = "size")]
     size: usize,
     /// Of the file system that holds the data directory.
-    percentage: Option<String>,
+    #[serde(deserialize_with = "percent")]
+    percentage: f64,
+}
+
+fn percent<'de, D: Deserializer<'de>>(de: D) -> Result<f64, D::Error> {
+    let percent = Some(f64::deserialize(de)?).filter(|percent| (0.0..=100.0).contains(percent));
+    percent.ok_or_else(|| D::Error::custom("expected a number from 0 to 100"))
 }
 
 impl Storage {
-    /// Changes the limits, and returns a warning for each change and for what is ignored.
+    /// Admits the late samples that Prometheus would. `lines` has the keys that the file sets, and gains the limit.
+    pub(super) fn widen_window(
+        &self,
+        limits: &mut Limits,
+        origins: &Origins,
+        lines: &mut BTreeMap<String, u64>,
+    ) -> Result<(), String> {
+        const KEY: &str = "limits.out_of_order_time_window";
+        let (window, limit) = (self.tsdb.out_of_order_time_window, &mut limits.out_of_order_time_window);
+        if window <= *limit {
+            return Ok(());
+        }
+        let line = lines.get("storage").copied().unwrap_or_default();
+        if lines.insert(KEY.to_owned(), line).is_some() || origins.contains_key(KEY) {
+            let (window, limit) = (window.show(), limit.show());
+            return Err(format!(
+                "line {line}: storage.tsdb.out_of_order_time_window is {window}, but {KEY} only {limit}: remove one of the two"
+            ));
+        }
+        *limit = window;
+        Ok(())
+    }
+
+    /// Changes the retention, and returns a warning for each change and for what does not apply to this node.
     pub(super) fn apply(&self, config: &mut Config, origins: &Origins, adoption: Adoption) -> Vec<String> {
         let (Retention { time, size, percentage }, limits) = (&self.tsdb.retention, &mut config.limits);
         let disk_bytes = || adoption.disk_bytes.and_then(|measure| measure(&config.data_dir));
-        let share = percentage.as_deref().map_or(Some(0), |percent| share_of(percent, disk_bytes()?));
+        let share =
+            if *percentage > 0.0 { disk_bytes().map(|all| (all as f64 * percentage / 100.0) as u64) } else { Some(0) };
         let (time, size) = (*time, ByteSize(share.unwrap_or(0).max(*size as u64)));
         let is_open = |name: &str| !origins.contains_key(&format!("limits.{name}"));
         if adoption.sets_retention && !time.is_zero() && is_open("retention") {
@@ -76,7 +117,9 @@ impl Storage {
         ];
         let mut warnings = Vec::from_iter(changes.into_iter().flatten());
         if share.is_none() {
-            warnings.push("storage.tsdb.retention.percentage is ignored: it or the disk cannot be read here".into());
+            warnings.push(
+                "storage.tsdb.retention.percentage depends on the disk of the node, which is not known here".into(),
+            );
         }
         if limits.retention < time || limits.retention_size < size {
             let fix = "elsewhere, set limits.retention or limits.retention_size";
@@ -91,11 +134,6 @@ impl Storage {
         }
         warnings
     }
-}
-
-fn share_of(percent: &str, disk_bytes: u64) -> Option<u64> {
-    let percent = percent.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent))?;
-    Some((disk_bytes as f64 * percent / 100.0) as u64)
 }
 
 /// Moves a limit within `too_low` to its end. Its start means unlimited.
@@ -119,6 +157,7 @@ mod tests {
             sets_retention: adopts,
             spares_rollups: adopts,
             adds_native_histograms: adopts,
+            adds_scrape_metrics: adopts,
             disk_bytes: Some(disk),
         };
         Config::default().load_over(adoption, Some(&file), &|_| None, &[]).unwrap().config
@@ -141,6 +180,26 @@ mod tests {
                 expected,
                 "{limits}"
             );
+        }
+    }
+
+    #[test]
+    fn the_window_for_late_samples_only_widens_and_reaches_every_tenant() {
+        let hours = |window: &str, rest: &str| {
+            let config = load(&format!("storage: {{tsdb: {{out_of_order_time_window: {window}}}}}\n{rest}"), false);
+            let all = config.overrides.values().chain([&config.limits]);
+            Vec::from_iter(all.map(|limits| limits.out_of_order_time_window.as_secs() / 3600))
+        };
+        assert_eq!(hours("2d", "overrides: {a: {request_rate: 1}, b: {out_of_order_time_window: 1h}}"), [48, 1, 48]);
+        assert_eq!(hours("30m", ""), [4]);
+        assert_eq!(hours("1d", "limits: {out_of_order_time_window: 2d}"), [48]);
+    }
+
+    #[test]
+    fn a_feature_adds_the_metrics_of_scrapes_unless_the_file_decides() {
+        for (text, expected) in [("", true), ("global: {extra_scrape_metrics: false}", false)] {
+            let config = load(&format!("scrape_configs: [{{job_name: a}}]\n{text}"), true);
+            assert_eq!(config.scraping.first_job().extra_scrape_metrics, Some(expected));
         }
     }
 

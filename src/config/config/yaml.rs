@@ -1,13 +1,11 @@
 //! Parses a YAML configuration file key by key, tracking line numbers.
 //!
-//! *Invariants:* a key that is neither a setting nor a section is rejected. Only unknown limits in `overrides`, and
-//! Prometheus' sections without a counterpart, are skipped with a warning, so that files of Mimir and Prometheus load.
+//! *Invariants:* a key that is neither a setting nor a section is rejected, unless `ignored` lists it.
 //!
 //! *Not here:* range checks (`Config::validate`).
 
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use super::alerting::Alerting;
 use super::environment::{Variables, expand};
@@ -20,9 +18,9 @@ use super::sending::RawRemoteWrite;
 use super::storage::Storage;
 use super::value::LIST_SEPARATOR;
 use super::{Config, Limits, keys_of, set_in, syntax, unknown_key_message};
+use crate::ignored::{self, Place};
 use crate::model::TenantId;
-use crate::model::cold::ColdSort;
-use crate::yaml::{Documents, Entry, YamlNode, find_false_space};
+use crate::yaml::{Documents, Entry, find_false_space};
 
 #[derive(Debug)]
 pub(super) struct ParsedConfig {
@@ -65,9 +63,7 @@ pub(super) fn read(text: &str, defaults: Config, variables: Variables<'_>) -> Re
         *text = expand(text, variables).map_err(|reason| format!("line {}: {key}: {reason}", lines[key]))?;
     }
     let mut config = Config { alerting, external_labels, otlp, ..defaults };
-    let (mut overrides, settings): (Vec<_>, Vec<_>) = entries.into_iter().partition(|e| e.tenant.is_some());
-    // The effect of a misspelt key depends on whether the tenant sets `retention`, so read that first.
-    overrides.cold_sort_by_key(|setting| setting.key != "retention");
+    let (overrides, settings): (Vec<_>, Vec<_>) = entries.into_iter().partition(|e| e.tenant.is_some());
     for RawSetting { key, text, line, .. } in settings {
         config.set(&key, &text).map_err(|reason| format!("line {line}: {key}: {reason}"))?;
         lines.insert(key, line);
@@ -80,49 +76,21 @@ pub(super) fn read(text: &str, defaults: Config, variables: Variables<'_>) -> Re
     Ok(ParsedConfig { config, overrides: RawOverrides(overrides), scraping, storage, warnings, lines })
 }
 
-/// Fills in `config.overrides`, adds their keys to `lines`, and returns warnings about skipped keys.
+/// Fills in `config.overrides`, and adds their keys to `lines`.
 pub(super) fn apply_overrides(
     RawOverrides(overrides): RawOverrides,
     inherited: &Limits,
     config: &mut Config,
     lines: &mut BTreeMap<String, u64>,
-) -> Result<Vec<String>, String> {
-    let mut warnings = Vec::new();
+) -> Result<(), String> {
     for RawSetting { tenant, key, text, line } in overrides {
         let Some(tenant) = tenant else { continue };
         let name = TenantId::new(&tenant).map_err(|reason| format!("line {line}: overrides: {reason}"))?;
         let limits = config.overrides.entry(name).or_insert_with(|| inherited.clone());
-        let known_keys = keys_of(limits);
-        if !known_keys.contains(&key) {
-            let message = unknown_key_message(&key, &known_keys);
-            // Reject a misspelt `retention_rules` or `retention_1h`: ignoring it could delete the samples that it was
-            // meant to keep.
-            let is_like =
-                |name: &&str| key.split('.').chain([&*key]).any(|part| strsim::damerau_levenshtein(part, name) <= 2);
-            if [RULES_KEY, "retention_1h", "retention_size"].iter().any(is_like) {
-                return Err(format!("line {line}: overrides of {tenant}: {message}"));
-            }
-            let mut warning = format!("line {line}: overrides of {tenant}: {message} (ignored)");
-            // The default retention must not delete samples that a misspelt override was meant to keep.
-            if resembles_retention(&key) && !lines.contains_key(&format!("overrides.{tenant}.retention")) {
-                (limits.retention, limits.retention_1h, limits.retention_size.0) = (Duration::ZERO, Duration::ZERO, 0);
-                if !lines.contains_key(&format!("overrides.{tenant}.{RULES_KEY}")) {
-                    limits.retention_rules = Default::default();
-                }
-                warning += "; the tenant's samples do not expire unless it sets retention";
-            }
-            warnings.push(warning);
-            continue;
-        }
         set_in(limits, &key, &text).map_err(|reason| format!("line {line}: overrides of {tenant}: {key}: {reason}"))?;
         lines.insert(format!("overrides.{tenant}.{key}"), line);
     }
-    Ok(warnings)
-}
-
-fn resembles_retention(key: &str) -> bool {
-    let is_close = |word: &str| word.contains("retention") || strsim::damerau_levenshtein(word, "retention") <= 2;
-    key.to_lowercase().split(['_', '-', '.']).any(is_close)
+    Ok(())
 }
 
 /// The file's contents before variables are expanded and values parsed.
@@ -153,7 +121,8 @@ struct RawSetting {
 }
 
 /// The top-level keys that are neither a setting nor a section of settings.
-const STRUCTURED_KEYS: [&str; 9] = [
+pub(super) const STRUCTURED_KEYS: [&str; 10] = [
+    "storage",
     "overrides",
     "alerting",
     "external_labels",
@@ -166,7 +135,8 @@ const STRUCTURED_KEYS: [&str; 9] = [
 ];
 
 /// The top-level keys with an effect that Prometheus has too, some of them in `global`.
-const PROMETHEUS_KEYS: [&str; 11] = [
+const PROMETHEUS_KEYS: [&str; 12] = [
+    "storage",
     "global",
     "evaluation_interval",
     "external_labels",
@@ -179,15 +149,6 @@ const PROMETHEUS_KEYS: [&str; 11] = [
     "remote_write",
     "remote_read",
 ];
-
-/// How the warning goes on, for the sections of a prometheus.yml that have no effect.
-fn advice_for_ignored(section: &str) -> Option<&'static str> {
-    Some(match section {
-        "storage" => " except for its retention: set limits.out_of_order_time_window",
-        "tracing" | "runtime" => ": remove it",
-        _ => return None,
-    })
-}
 
 fn parse_raw(text: &str, documents: &Documents) -> Result<RawConfig, String> {
     let mut raw = RawConfig { known_keys: keys_of(&mut Config::default()), ..RawConfig::default() };
@@ -206,6 +167,7 @@ fn parse_raw(text: &str, documents: &Documents) -> Result<RawConfig, String> {
     }
     if let Some(root) = documents.first() {
         root.merged_entries().map_err(syntax::explain)?.into_iter().try_for_each(|entry| raw.top_level(entry))?;
+        ignored::warn_of_keys(root, "", &mut raw.warnings);
     }
     Ok(raw)
 }
@@ -215,24 +177,14 @@ impl RawConfig {
         self.known_keys.iter().any(|known| known == key)
     }
 
-    fn top_level(&mut self, entry @ Entry { key, line, value }: Entry<'_>) -> Result<(), String> {
-        if key == "storage" {
-            match syntax::value(entry) {
-                Ok(storage) => self.storage = storage,
-                // Earlier releases started with any content.
-                Err(reason) => self.warnings.push(reason),
-            }
-        }
-        if let Some(advice) = advice_for_ignored(key) {
-            self.warnings.extend((!value.is_null()).then(|| format!("line {line}: {key} has no effect{advice}")));
-            return Ok(());
-        }
+    fn top_level(&mut self, entry @ Entry { key, line, .. }: Entry<'_>) -> Result<(), String> {
         match key {
             "alerting" => self.alerting = syntax::value(entry)?,
             "external_labels" => self.external_labels = syntax::value(entry)?,
+            "storage" => self.storage = syntax::value(entry)?,
             "otlp" => self.otlp = syntax::value(entry)?,
-            "remote_write" => self.scraping.remote_write = RawRemoteWrite::read(entry),
-            "remote_read" => self.scraping.remote_read = RawRemoteRead::read(entry),
+            "remote_write" => self.scraping.remote_write = RawRemoteWrite(syntax::items(entry)?),
+            "remote_read" => self.scraping.remote_read = RawRemoteRead::read(entry)?,
             "global" => self.scraping.global = syntax::value(entry)?,
             "scrape_configs" => self.scraping.jobs = syntax::items(entry)?,
             "scrape_config_files" => self.scraping.files = syntax::items(entry)?,
@@ -240,6 +192,7 @@ impl RawConfig {
             "scrape_interval" | "scrape_timeout" => {
                 return Err(format!("line {line}: {key} belongs into global or into a job"));
             }
+            _ if Place::File.reason(key).is_some() && !key.contains('.') => {}
             _ if self.sections.contains(&key) => {
                 return entries_of(entry)?.try_for_each(|inner| {
                     self.setting(Entry { key: &format!("{key}.{}", canonical_name(inner.key)), ..inner })
@@ -262,35 +215,20 @@ impl RawConfig {
         entries_of(tenant)?.try_for_each(|entry| {
             let entry = Entry { key: canonical_name(entry.key), ..entry };
             let setting = format!("limits.{}", entry.key);
-            let text = match self.knows(&setting) {
-                false if self.add_nested_retentions(&mut vec![tenant.key, entry.key], entry.value, entry.line) => None,
-                // In a Mimir file, the value of an unknown limit may be a list or a map.
-                false => Some(String::new()),
-                // As in Mimir, null keeps the default.
-                true if entry.value.is_null() => None,
-                true => Some(text_of(&setting, entry)?),
-            };
+            if !self.knows(&setting) {
+                return self.foreign_limit(tenant.key, entry);
+            }
+            // As in Mimir, null keeps the default.
+            let text = (!entry.value.is_null()).then(|| text_of(&setting, entry)).transpose()?;
             self.add(Some(tenant.key.to_owned()), entry, text)
         })
     }
 
-    /// Looks for retentions below an unknown limit, and returns whether there are any. Each key on the way to one may be
-    /// the tenant that it is meant for, at the wrong indentation, so each gets it as an unknown limit.
-    fn add_nested_retentions<'a>(&mut self, path: &mut Vec<&'a str>, node: &'a YamlNode, line: usize) -> bool {
-        let before = self.entries.len();
-        for item in node.items().unwrap_or_default() {
-            self.add_nested_retentions(path, item, line);
-        }
-        for (key, value) in node.entries() {
-            for tenant in path.iter().filter(|name| resembles_retention(key) && TenantId::new(name).is_ok()) {
-                let (tenant, key) = (Some((*tenant).to_owned()), format!("{}.{key}", path[1..].join(".")));
-                self.entries.push(RawSetting { tenant, key, text: String::new(), line: line as u64 });
-            }
-            path.push(key);
-            self.add_nested_retentions(path, value, line);
-            path.pop();
-        }
-        self.entries.len() > before
+    fn foreign_limit(&mut self, tenant: &str, Entry { key, line, .. }: Entry<'_>) -> Result<(), String> {
+        let locate = |text: String| format!("line {line}: overrides of {tenant}: {text}");
+        let unknown = || locate(unknown_key_message(key, &keys_of(&mut Limits::default())));
+        self.warnings.push(Place::Overrides.warning(key).map(locate).ok_or_else(unknown)?);
+        Ok(())
     }
 
     /// Rejects a limit set under both its Mimir name and its Metrolith name. Otherwise one of the two values would

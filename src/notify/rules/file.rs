@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use self::extensions::{IgnoredFields, QUERY_OFFSET};
+use crate::ignored::Place;
 use crate::model::METRIC_NAME;
 use crate::model::cold::CollectTree;
 use crate::model::labels::{Quoted, is_legacy_label_name, is_legacy_metric_name};
@@ -94,9 +95,8 @@ pub struct FileOptions {
 
 impl FileOptions {
     /// The fields that a mapping may have.
-    fn known(self, standard: &[&'static str], extensions: &[&[&'static str]]) -> Vec<&'static str> {
-        let extensions = extensions.iter().copied().flatten().filter(|_| self.allows_extensions);
-        standard.iter().chain(extensions).copied().collect()
+    fn known(self, standard: &[&'static str], extensions: impl IntoIterator<Item = &'static str>) -> Vec<&'static str> {
+        standard.iter().copied().chain(extensions.into_iter().filter(|_| self.allows_extensions)).collect()
     }
 }
 
@@ -137,7 +137,7 @@ pub fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
     validator.warn_of_syntax(&documents);
     let Some(root) = documents.first() else { return validator.finish(RuleFile::default()) };
     // Files for mimirtool and cortextool have a namespace.
-    let fields = decoder.fields(root, FILE_TYPE_NAME, &options.known(&["groups"], &[&["namespace"]]));
+    let fields = decoder.fields(root, FILE_TYPE_NAME, &options.known(&["groups"], ["namespace"]));
     let namespace = fields.get("namespace").map(|node| decoder.text(Some(node)));
     let groups = groups(&mut decoder, fields.get("groups"), &mut validator);
     if let Err(reason) = decoder.finish() {
@@ -224,8 +224,9 @@ fn groups(decoder: &mut YamlDecoder, list: Option<&Arc<YamlNode>>, validator: &m
 
 /// Decodes a group, and returns it with its validation errors.
 fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidator) -> (GroupSpec, Vec<String>) {
-    let fields = decoder.fields(node, GROUP_TYPE_NAME, &validator.options.known(&GROUP_FIELDS, extensions::OF_GROUPS));
-    validator.ignored.record(&fields);
+    let fields =
+        decoder.fields(node, GROUP_TYPE_NAME, &validator.options.known(&GROUP_FIELDS, extensions::of_groups()));
+    validator.ignored.record(Place::RuleGroup, &fields);
     let tenants = decoder.list(fields.get("source_tenants"), "[]string");
     let (query_offset_ms, offset_fields) = extensions::query_offset(decoder, &fields);
     let nodes = decoder.items(fields.get("rules"), "[]rulefmt.Rule");
@@ -238,9 +239,9 @@ fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidat
         labels: decoder.string_map(fields.get("labels")),
         rules: Vec::new(),
         source_tenants: tenants.iter().map(|tenant| decoder.text(Some(tenant))).collect(),
-        is_aligned: decoder.boolean(fields.get("align_evaluation_time_on_interval")),
+        is_aligned: extensions::is_aligned(decoder, &fields),
     };
-    if let Some(reason) = extensions::other_language(decoder, &fields) {
+    if let Some(reason) = extensions::refusal(decoder, &fields) {
         let error = format!("{}group \"{}\": {reason}", position_prefix(node.position), shortened(&group.name));
         return (group, vec![error]);
     }
@@ -270,8 +271,8 @@ struct RuleError {
 }
 
 fn rule(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidator) -> (Rule, Vec<RuleError>) {
-    let fields = decoder.fields(node, RULE_TYPE_NAME, &validator.options.known(&RULE_FIELDS, extensions::OF_RULES));
-    validator.ignored.record(&fields);
+    let fields = decoder.fields(node, RULE_TYPE_NAME, &validator.options.known(&RULE_FIELDS, Place::Rule.names()));
+    validator.ignored.record(Place::Rule, &fields);
     let (record, alert) = (decoder.text(fields.get("record")), decoder.text(fields.get("alert")));
     let (labels, expr) = (decoder.string_map(fields.get("labels")), decoder.text(fields.get("expr")));
     let alert_rule = AlertRule {

@@ -63,14 +63,7 @@ impl LedQueue {
 
     pub(super) fn entry(&self, change: Change) -> Bytes {
         let section = &self.context.config.reloaded().config.scraping.remote_write;
-        let mut destinations = Vec::from_iter(section.of(&self.tenant).map(|to| self.context.key_of(to).to_owned()));
-        // Any other position may belong to an invalid entry, and must not expire. But edited entries find theirs first.
-        if !section.errors.is_empty() {
-            let known = self.read(|queue| Vec::from_iter(queue.positions.keys().cloned()));
-            if destinations.iter().all(|key| known.contains(key)) {
-                destinations = known;
-            }
-        }
+        let destinations = Vec::from_iter(section.of(&self.tenant).map(|to| self.context.key_of(to).to_owned()));
         update_entry(&Update {
             tenant: self.tenant.clone(),
             destinations,

@@ -25,7 +25,7 @@ use crate::env::clock::until_next;
 use crate::env::work::spawn;
 use crate::meta::{drill, protocol};
 use crate::model::Labels;
-use crate::problems::{MAINTENANCE_FACTOR, Problem, Source, kinds};
+use crate::problems::{MAINTENANCE_FACTOR, Problem, Source};
 use crate::raft::GroupId;
 
 /// With destinations, and without.
@@ -146,10 +146,6 @@ impl Service {
     /// Also updates the gauges.
     fn problems(&self, queues: &[LedQueue]) -> Vec<Problem> {
         let (context, mut problems) = (&self.context, Vec::new());
-        if !context.config.reloaded().config.scraping.remote_write.errors.is_empty() {
-            let text = "An entry of remote_write is invalid and gets no samples, as `metrolith config check` explains.";
-            problems.push(Problem::new(&kinds::REMOTE_WRITE_FAILING, text));
-        }
         for to in context.destinations.load().iter() {
             let (config, mut samples, mut lag_ms) = (&to.config, 0, 0);
             for queue in queues.iter().filter(|queue| queue.tenant == config.tenant) {

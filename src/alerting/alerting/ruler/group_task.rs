@@ -15,6 +15,7 @@
 //!
 //! *Not here:* choosing the owner (`owners`, `ruler`), how long a write is awaited (`write_queue`).
 
+mod sight;
 mod waiting;
 
 use std::collections::BTreeMap;
@@ -50,7 +51,6 @@ use crate::env::{CLOCK_TOLERANCE_MS, Clock, rng};
 use crate::error::{Error, Kind};
 use crate::ingest::lag::MAX_LAG_MS;
 use crate::meta::protocol;
-use crate::model::time::format_duration_ms;
 use crate::promql::ParseOptions;
 use crate::query::rule::measure_work;
 use crate::rules::compiled::CompiledRule;
@@ -136,6 +136,8 @@ pub struct GroupTask<'a> {
     urgent_until: i64,
     /// The undecided state of the rules that have run ahead of an overdue sender.
     ahead: Option<RuleGroup>,
+    /// Whether a tenant that the group reads is known to have had a sample.
+    has_input: bool,
 }
 
 impl<'a> GroupTask<'a> {
@@ -165,6 +167,7 @@ impl<'a> GroupTask<'a> {
             waited_at,
             urgent_until: i64::MIN,
             ahead,
+            has_input: false,
         }
     }
 
@@ -311,8 +314,10 @@ impl<'a> GroupTask<'a> {
         let mut results = self.context.evaluator.step(self.key, group, &self.rules, at, &gap).await?;
         hold_rules(group, at, &self.held, &mut results);
         refuse_growth(group, at, self.context.writer.ingest.config.memory(), &mut results);
+        let lack = self.lack_of_input(at.step).await;
         for (rule, state) in self.group.definition.step(at.step).into_iter().zip(&mut results) {
             state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
+            state.error = state.error.take().or_else(|| lack.clone().filter(|_| self.reads_samples(rule)));
             state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);
             if gap.silences.is_some() && !self.context.supports(protocol::NAMED_SENDERS) {
                 state.alerts.values_mut().for_each(|alert| alert.silent_sender = None);
@@ -350,18 +355,6 @@ impl<'a> GroupTask<'a> {
             gap.groups = groups_read(&context.client.state.read(), self.key, &self.group.definition);
         }
         gap
-    }
-
-    /// The error of a rule that may not see all of its range. Its results still count: they may be a page.
-    fn clipping(&self, rule: usize) -> Option<String> {
-        let (definition, config) = (&self.group.definition, &self.context.writer.ingest.config);
-        let limits =
-            definition.tenants_read(self.key).into_iter().map(|tenant| config.limits_of(&tenant).max_query_lookback);
-        let limit_ms = limits.filter(|limit| !limit.is_zero()).min()?.as_millis() as i64;
-        let needed_ms = self.rules[rule].inputs.range_ms.saturating_add(definition.query_offset_ms);
-        let [needed, limit] = [needed_ms, limit_ms].map(format_duration_ms);
-        (needed_ms > limit_ms)
-            .then(|| format!("the rule reads {needed}, but sees only {limit}: raise limits.max_query_lookback"))
     }
 
     /// Keeps the first step, which knows only its own results, from ending series that other rules go on producing.

@@ -22,6 +22,7 @@ use crate::promql::exec::column::Sample;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 use crate::query::jobs::batch::TimedResult;
+use crate::query::jobs::budget::QueryBudget;
 use crate::query::reader::Reader;
 use crate::query::rule::{RuleQuery, with_rule};
 use crate::query::{Queries, QueryBatch, QueryError, QueryRequest, with_caller};
@@ -60,6 +61,11 @@ pub trait RuleQuerier: Send + Sync {
     fn max_results(&self, _tenant: &TenantId) -> u64 {
         0
     }
+
+    /// Whether the tenant has, or has had, any sample.
+    fn has_had_samples<'a>(&'a self, _tenant: &'a TenantId) -> BoxFuture<'a, Result<bool, Error>> {
+        std::future::ready(Ok(true)).boxed()
+    }
 }
 
 impl RuleQuerier for Queries {
@@ -77,6 +83,17 @@ impl RuleQuerier for Queries {
 
     fn max_results(&self, tenant: &TenantId) -> u64 {
         self.querier.config.limits_of(tenant).ruler_max_rule_evaluation_results
+    }
+
+    fn has_had_samples<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<bool, Error>> {
+        let querier = &self.querier;
+        Box::pin(async move {
+            if querier.config.reads_servers(tenant) || querier.meta.current().tables.contains_key(tenant) {
+                return Ok(true);
+            }
+            let names = querier.label_names(tenant, &[], TimeRange::all(), &QueryBudget::unlimited()).await;
+            Ok(!names?.is_empty())
+        })
     }
 }
 

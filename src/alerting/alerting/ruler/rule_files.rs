@@ -6,6 +6,7 @@
 //! - At start-up a node proposes its files only if they differ from its own last proposal. Otherwise a restart could
 //!   overwrite newer files that another node has loaded.
 //! - A node without `rule_files` removes no rules, unless it was the last node that had some.
+//! - Rules that are in force in `anonymous` leave it only for an explicit `rule_files_tenant`.
 //!
 //! *Not here:* finding the files (`paths`), validating one (`rules::file`).
 
@@ -44,6 +45,7 @@ pub struct RuleFiles {
     pub patterns: Vec<String>,
     /// The tenant whose samples the rules read and write.
     pub tenant: TenantId,
+    follows_scrapes: bool,
     pub defaults: GroupDefaults,
     pub parse: ParseOptions,
     pub metrics: Metrics,
@@ -113,14 +115,28 @@ async fn accept_unmatched(client: &Client, warning: String) -> Result<(), Error>
     Ok(())
 }
 
+/// Fails if `scrape_tenant` alone would take the groups that `is_moved` selects from `anonymous` to `tenant`. Up to
+/// release 0.3.0 they did not follow it, and they may be meant for the samples where they are.
+pub fn check_move(client: &Client, tenant: &TenantId, is_moved: impl Fn(&GroupKey) -> bool) -> Result<(), String> {
+    let anonymous = TenantId::anonymous();
+    if client.state.read().groups.keys().any(|key| key.tenant == anonymous && is_moved(key)) {
+        return Err(format!(
+            "the rules in force read tenant {anonymous}, but scrape_tenant is {tenant}: set rule_files_tenant to \
+             {anonymous} to keep them there, or to {tenant} to move them, and restart"
+        ));
+    }
+    Ok(())
+}
+
 impl RuleFiles {
     pub fn from_config(config: &Config, me: NodeId, metrics: Metrics) -> Self {
-        let tenant = config.files_tenant();
+        let tenant = config.rules_tenant();
         Self {
             me,
             patterns: patterns_for(config, &config.rule_files.0),
             defaults: GroupDefaults::new(config, config.limits_of(&tenant)),
             tenant,
+            follows_scrapes: config.rules_follow_scrapes(),
             parse: parse_options(config.query.features),
             metrics,
             status: Arc::new(Status {
@@ -223,12 +239,15 @@ impl RuleFiles {
             self.metrics.record_reload(None);
             Error::new(Kind::Invalid, e.to_string())
         })?;
-        let defaults = GroupDefaults::new(new_config.config(), new_config.config().limits_of(&self.tenant));
+        // Unlike `scrape_tenant`, this setting changes only with a restart.
+        let next = Config { rule_files_tenant: config.rule_files_tenant.clone(), ..new_config.config().clone() };
+        let (tenant, follows_scrapes) = (next.rules_tenant(), next.rules_follow_scrapes());
+        let defaults = GroupDefaults::new(&next, next.limits_of(&tenant));
         let patterns = patterns_for(config, &new_config.config().rule_files.0);
         if ignores_rule_files(new_config.config()) {
             tracing::warn!("this node does not load rule_files: reload them on a node with the role rule");
         }
-        let files = Self { patterns, defaults, ..self.clone() };
+        let files = Self { patterns, tenant, follows_scrapes, defaults, ..self.clone() };
         let result = files.load(client, true).await;
         if !matches!(&result, Err(e) if e.kind == Kind::Invalid) {
             new_config.apply();
@@ -261,6 +280,10 @@ impl RuleFiles {
         let is_new = force || previous_digest.map_or(count > 0, |digest| digest != files.digest);
         if !is_new || (verdict.is_err() && has_file_groups(&client.state.read())) {
             return verdict;
+        }
+        if self.follows_scrapes {
+            let checked = check_move(client, &self.tenant, |key| key.origin == GroupOrigin::File);
+            checked.map_err(|reason| Error::new(Kind::Invalid, reason))?;
         }
         let _proposing = self.status.proposing.lock().await;
         let level = client.meta.views.current().protocol_level();

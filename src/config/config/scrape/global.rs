@@ -12,13 +12,12 @@ use crate::config::environment::{Variables, expand, expand_like_prometheus};
 use crate::config::http::within;
 use crate::config::relabel::NameScheme;
 use crate::config::settings::Config;
+use crate::config::storage::Adoption;
 use crate::config::value::SettingValue;
 use crate::model::cold::CollectTree;
 
 pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
-
-pub(super) const NO_FAILURE_LOG: &str = "scrape_failure_log_file has no effect: /api/v1/targets has the last errors";
 
 /// A zero means that the setting is not set.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -27,6 +26,7 @@ pub(crate) struct Global {
     evaluation_interval: Option<String>,
     rule_query_offset: Option<String>,
     external_labels: BTreeMap<String, Option<String>>,
+    // These two are `ignored`.
     query_log_file: String,
     scrape_failure_log_file: String,
     #[serde(deserialize_with = "scalar")]
@@ -67,10 +67,13 @@ impl Global {
         if self.scrape_timeout.is_zero() { DEFAULT_TIMEOUT.min(self.interval()) } else { self.scrape_timeout }
     }
 
-    /// Scrapes both forms of histograms, unless the section decides. Which of them Prometheus has stored under
-    /// `--enable-feature=native-histograms` depends on its release.
-    pub(crate) fn add_native_histograms(&mut self) {
-        if self.scrape_native_histograms.is_none() {
+    /// Applies Prometheus' feature flags, unless the section decides.
+    pub(crate) fn adopt(&mut self, adoption: Adoption) {
+        if adoption.adds_scrape_metrics {
+            self.extra_scrape_metrics.get_or_insert(true);
+        }
+        // Which form of histograms Prometheus has stored under the flag depends on its release, so scrape both.
+        if adoption.adds_native_histograms && self.scrape_native_histograms.is_none() {
             self.scrape_native_histograms = Some(true);
             self.always_scrape_classic_histograms.get_or_insert(true);
         }
@@ -107,7 +110,7 @@ impl Global {
                 *setting = value;
             }
         }
-        let mut warnings = self.warnings();
+        let mut warnings = Vec::new();
         let labels = self.expanded_labels(variables, &mut warnings);
         if !labels.is_empty() {
             claim("external_labels", !config.external_labels.is_empty() && config.external_labels != labels)?;
@@ -123,14 +126,6 @@ impl Global {
             (name.clone(), value)
         });
         labels.filter(|(_, value)| !value.is_empty()).collect_tree()
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        let files = [
-            (&self.query_log_file, "query_log_file has no effect: set query.slow_log_threshold to log queries"),
-            (&self.scrape_failure_log_file, NO_FAILURE_LOG),
-        ];
-        files.into_iter().filter(|(file, _)| !file.is_empty()).map(|(_, warning)| warning.to_owned()).collect()
     }
 }
 

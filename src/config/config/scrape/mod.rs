@@ -23,6 +23,7 @@ use super::paths::reject_tilde;
 use super::remote_read::{RawRemoteRead, RemoteRead};
 use super::sending::{RawRemoteWrite, RemoteWrite};
 use super::{Error, syntax};
+use crate::ignored;
 use crate::model::TenantId;
 use crate::yaml::{Documents, read_text};
 pub(crate) use global::Global;
@@ -111,6 +112,12 @@ pub(super) struct RawScraping {
 }
 
 impl RawScraping {
+    /// Asks for the variables that the sections name, on a node that shares its file but uses none of them.
+    pub(super) fn note_variables(self, path: &Path, default_tenant: &str, variables: Variables<'_>) {
+        // Such a node need not have the secrets and files of the jobs, so no error concerns it.
+        drop(self.load(path, default_tenant, &|name| variables(name).or_else(|| Some("unset".into()))));
+    }
+
     /// Loads the jobs of the configuration file at `path` and of the files that it names. Also returns warnings.
     pub(super) fn load(
         self,
@@ -135,13 +142,10 @@ impl RawScraping {
             }
             files.iter().try_for_each(|file| loader.add_file(file))?;
         }
-        let remote_write = self.remote_write.load(directory_of(path), &loader.tenant, variables);
-        loader
-            .warnings
-            .extend(remote_write.errors.iter().map(|e| format!("{e} (this entry of remote_write gets no samples)")));
+        let loaded = self.remote_write.load(directory_of(path), &loader.tenant, variables);
+        let remote_write = loaded.map_err(|message| file_error(path, message))?;
         let loaded = self.remote_read.load(directory_of(path), &loader.tenant, variables);
-        let (remote_read, warnings) = loaded.map_err(|message| file_error(path, message))?;
-        loader.warnings.extend(warnings);
+        let remote_read = loaded.map_err(|message| file_error(path, message))?;
         let mut scraped = loader.jobs.iter().filter_map(|job| TenantId::new(&job.tenant).ok()).chain([loader.tenant]);
         let checked = scraped.try_for_each(|tenant| remote_read.check_unwritten(&tenant, "what this cluster scrapes"));
         checked.map_err(|message| file_error(path, message))?;
@@ -163,10 +167,16 @@ impl JobLoader<'_> {
     fn add_file(&mut self, path: &Path) -> Result<(), Error> {
         let text = File::open(path).and_then(read_text).map_err(|e| file_error(path, e.to_string()))?;
         let read = syntax::read(&text, |documents| {
-            Ok((jobs_of_file(documents)?, [syntax::more_documents(documents), documents.curly_quotes()]))
+            let mut complaints = Vec::from_iter(syntax::more_documents(documents));
+            complaints.extend(documents.curly_quotes());
+            if let Some(root) = documents.first() {
+                let prefix = if root.items().is_ok() { "scrape_configs." } else { "" };
+                ignored::warn_of_keys(root, prefix, &mut complaints);
+            }
+            Ok((jobs_of_file(documents)?, complaints))
         });
         let (jobs, complaints) = read.map_err(|message| file_error(path, message))?;
-        self.warnings.extend(complaints.iter().flatten().map(|text| format!("{}: {text}", path.display())));
+        self.warnings.extend(complaints.iter().map(|text| format!("{}: {text}", path.display())));
         self.add_jobs(path, jobs)
     }
 
@@ -184,9 +194,6 @@ impl JobLoader<'_> {
         job.validate()?;
         if let Some(first) = self.places.insert(job.job_name.clone(), format!("{}:{line}", path.display())) {
             return Err(format!("the job at {first} has the same job_name"));
-        }
-        if !job.scrape_failure_log_file.is_empty() {
-            self.warnings.push(format!("job {:?}: {}", job.job_name, global::NO_FAILURE_LOG));
         }
         // No error: a secret or a list of targets may be written later.
         for file in job.missing_files() {

@@ -87,11 +87,11 @@ fn global_sets_the_top_level_keys() {
 
 #[test]
 fn sections_without_effect_give_a_warning_each() {
-    let text = "storage: {tsdb: {}}\n\
+    let text = "storage: {exemplars: {max_exemplars: 1}}\nremote_write: [{url: 'http://a', queue_config: {capacity: 1}}]\n\
                 tracing: {}\nruntime: {gogc: 50}\nglobal: {query_log_file: q}\n\
                 scrape_configs: [{job_name: a, scrape_failure_log_file: f}]";
     let warnings = load(text).unwrap().warnings;
-    assert!(warnings.len() == 5 && warnings.iter().all(|text| text.contains("has no effect")), "{warnings:?}");
+    assert!(warnings.len() == 6 && warnings.iter().all(|text| text.contains("has no effect")), "{warnings:?}");
 }
 
 #[test]
@@ -114,6 +114,13 @@ fn errors_name_their_place_and_no_secret() {
         (job("scrape_interval: 5"), "line 3"),
         (job("metric_relabel_configs: [{action: drop}, {}]"), "metric_relabel_configs: rule 2: "),
         ("otlp: {ignore_resource_attributes: [a]}".into(), "line 1: otlp: "),
+        ("remote_write: [{url: 'http://u:hunter2@a', azuread: {}}]".into(), "line 1: unknown key \"azuread\""),
+        ("remote_write: [{url: '${NONE}'}]".into(), "line 1: remote_write: environment variable NONE"),
+        ("storage: {tsdb: {retention: {percentage: 101}}}".into(), "line 1: percentage: expected a number from"),
+        (
+            "storage: {tsdb: {out_of_order_time_window: 2d}}\nlimits: {out_of_order_time_window: 1d}".into(),
+            "line 1: storage.tsdb.out_of_order_time_window is 2d, but limits.out_of_order_time_window only 1d",
+        ),
         ("scrape_tenant: a/b".into(), "line 1: scrape_tenant: "),
         ("global: {evaluation_interval: 1s}\nevaluation_interval: 2s".into(), "another value in line 2"),
         ("global: {external_labels: {a: b}}\nexternal_labels: {a: c}".into(), "another value in line 2"),

@@ -14,12 +14,10 @@ use crate::alertmanager::intervals::TimeIntervals;
 use crate::alertmanager::route::Routes;
 use crate::alertmanager::section::{self, Section, Trust};
 use crate::alertmanager::template::Templates;
+use crate::ignored::Place;
 use crate::model::cold::CollectTree;
 
 const DEFAULT_RESOLVE_TIMEOUT_MS: i64 = 300_000;
-
-/// Upstream's sections that change no notification.
-const WITHOUT_EFFECT: [&str; 2] = ["tracing", "event_recorder"];
 
 #[derive(Debug, metrolith_macros::SendSync)]
 pub struct Config {
@@ -53,8 +51,9 @@ impl Config {
         if top.keys().next().is_none() {
             return Err("no route provided in config".into());
         }
-        for key in WITHOUT_EFFECT.into_iter().filter(|key| top.has(key)) {
-            top.warn(key, format_args!("{key} has no effect"));
+        let ignored = Vec::from_iter(Place::Alertmanager.names());
+        for key in ignored.iter().filter(|key| top.has(key)) {
+            Place::Alertmanager.warning(key).inspect(|warning| top.warn(key, warning));
         }
         let global = top.section_or_empty("global");
         let resolve_timeout_ms = global.duration_ms("resolve_timeout").unwrap_or(DEFAULT_RESOLVE_TIMEOUT_MS);
@@ -64,7 +63,7 @@ impl Config {
         let inhibit_rules = top.sections("inhibit_rules").iter().map(routing::read_inhibit_rule).collect();
         let templates = Arc::new(Templates::parse(source.templates_in_use(top))?);
         top.check_templates(&|text| templates.check(text));
-        let (redacted, warnings, trust) = (top.redacted(&WITHOUT_EFFECT)?, top.warnings(), top.trust().clone());
+        let (redacted, warnings, trust) = (top.redacted(&ignored)?, top.warnings(), top.trust().clone());
         Ok(Self {
             resolve_timeout_ms,
             routes,

@@ -146,9 +146,48 @@ fn foreign_fields_give_warnings_and_typos_give_errors() {
                 rules: [{alert: A, expr: up, debug: true}]\n";
     let file = read_extended(text).unwrap();
     assert_eq!(file.groups[0].query_offset_ms, Some(5000));
-    assert_eq!(file.warnings, ["line 6: field debug has no effect", "line 5: field params has no effect"]);
+    let starts = Vec::from_iter(file.warnings.iter().filter_map(|warning| warning.split(" has no effect: ").next()));
+    assert_eq!(starts, ["line 6: field debug", "line 5: field params.nocache"]);
     assert!(read_extended(&text.replace("debug", "fro")).unwrap_err().contains("line 6: field fro not found"));
     assert!(read_extended(&text.replace("prometheus", "vlogs")).unwrap_err().contains("only groups of type"));
+}
+
+#[test]
+fn a_foreign_field_that_changes_a_result_applies_or_is_refused_by_name() {
+    let group = |fields: &str| read_extended(&format!("groups: [{{name: g, {fields}, rules: []}}]"));
+    for field in [
+        "params: {extra_label: [env=prod]}",
+        "params: {nocache: ['1'], <<: {extra_label: [env=prod]}}",
+        "extra_filter_labels: {env: prod}",
+        "tenant: '1:2'",
+        "headers: ['X-Scope-OrgID: a']",
+        "notifier_headers: ['X-Scope-OrgID: a']",
+        "eval_offset: 5m",
+        "remote_write: [{url: 'http://a'}]",
+        "eval_delay: 1m, query_offset: 2m",
+    ] {
+        let error = group(field).unwrap_err();
+        assert!(error.contains("group \"g\"") && error.contains(field.split(':').next().unwrap()), "{error}");
+    }
+    let file =
+        group("params: {}, headers: [], tenant: '', eval_delay: 1m, query_offset: 60s, eval_alignment: true").unwrap();
+    assert!(file.warnings.is_empty() && file.groups[0].is_aligned, "{file:?}");
+}
+
+#[test]
+fn every_misspelt_field_is_refused_by_name() {
+    let of_groups =
+        GROUP_FIELDS.into_iter().chain(extensions::of_groups()).map(|field| (field, "groups: [{name: g, ?}]"));
+    let in_rule = "groups: [{name: g, rules: [{alert: A, expr: up, ?}]}]";
+    let of_rules = RULE_FIELDS.into_iter().chain(Place::Rule.names()).map(|field| (field, in_rule));
+    for (field, text) in of_groups.chain(of_rules).chain([("groups", "?"), ("namespace", "?")]) {
+        for wrong in [&field[1..], &field[..field.len() - 1], &format!("{field}x"), &field.to_uppercase()] {
+            for value in ["", "x"] {
+                let error = read_extended(&text.replace('?', &format!("{wrong}: {value}"))).unwrap_err();
+                assert!(error.contains(&format!("field {wrong} not found")), "{wrong}: {error}");
+            }
+        }
+    }
 }
 
 #[test]
