@@ -87,11 +87,20 @@ async fn pushes_are_relabelled_once_and_equal_series_are_reported() {
 async fn series_that_become_equal_on_different_nodes_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = TestNode::with_querier(dir.path(), &[("limits.drop_labels", "[pod]")], "none").await;
-    for (at, step) in [0_usize, 1, 0, 1].into_iter().zip(0_i64..) {
-        let sent = series(&[("__name__", "m"), ("pod", &at.to_string())], &[(now_ms() + step, 1.0)]);
-        assert_eq!(nodes[at].write(vec![sent]).await.status, 204);
+    // The order of the first few writes proves nothing if the nodes' clocks differ by more than they take. So go on
+    // sending, as pods do. Each node gets only one of the series, and can learn of the merge only from the other.
+    let start = now_ms();
+    for round in 0.. {
+        for (at, node) in (0_i64..).zip(&nodes) {
+            let sent = series(&[("__name__", "m"), ("pod", &at.to_string())], &[(start + 2 * round + at, 1.0)]);
+            assert_eq!(node.write(vec![sent]).await.status, 204);
+        }
+        if nodes[0].get("/api/v1/cluster").await.body.contains("relabelling makes") {
+            break;
+        }
+        assert!(round < 600, "the merge is not reported");
+        tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    await_text(&nodes[0], "/api/v1/cluster", "that reach different nodes").await;
     for node in nodes.into_iter().rev() {
         node.stop().await;
     }
