@@ -67,6 +67,7 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
         };
         let context = &ingest.distributor.context;
         long_work::run(|| ingest.shaping.sweep(ingest.clock.monotonic()));
+        long_work::run(|| ingest.ha_senders.sweep(ingest.clock.monotonic()));
         ingest.quotas.sweep(ingest.clock.monotonic());
         context.shards.age(&context.views.current().epochs);
         for shard in context.shards.all().iter() {

@@ -374,6 +374,7 @@ impl Components {
             history: HistoryWriter::start(Arc::clone(&flusher), self.me.node(), config.clone()),
             elections: Default::default(),
             shaping: Default::default(),
+            ha_senders: Default::default(),
             idleness: Default::default(),
             stuck: Default::default(),
             stored: OnceLock::new(),

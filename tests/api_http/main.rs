@@ -25,6 +25,7 @@ mod federation;
 mod first_reads;
 mod generations;
 mod grafana;
+mod ha_pairs;
 mod histogram_rollups;
 mod issuers;
 mod label_access;

@@ -116,6 +116,54 @@ async fn a_label_creates_tenants_only_up_to_the_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_moved_series_passes_the_rules_of_each_tenant_once() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
+    let move_to = |tenant: &str| json!({"target_label": "__meta_tenant_id", "replacement": tenant});
+    let no_debug = json!({"action": "drop", "source_labels": ["__name__"], "regex": "debug"});
+    let shared = json!([
+        {"source_labels": ["passes"], "target_label": "passes", "replacement": "${1}x"},
+        {"source_labels": ["namespace"], "regex": "(team-.+)", "target_label": "__meta_tenant_id"},
+    ]);
+    let overrides = json!({
+        "team-shop": {"metric_relabel_configs": [no_debug], "drop_labels": ["email"]},
+        "team-old": {"metric_relabel_configs": [move_to("team-shop")]},
+        "team-same": {"metric_relabel_configs": shared, "drop_labels": ["email"]},
+        "team-ping": {"metric_relabel_configs": [move_to("team-pong")]},
+        "team-pong": {"metric_relabel_configs": [move_to("team-ping")]},
+    });
+    let config = json!({"limits": {"metric_relabel_configs": shared}, "overrides": overrides});
+    let node = start(dir.path(), config, json!({})).await;
+    let row = |name, email, to, t| series(&[("__name__", name), ("email", email), ("namespace", to)], &[(t, 1.0)]);
+    // The second request meets what the nodes remember of the first.
+    for t in [now - 1, now] {
+        let mut rows =
+            Vec::from_iter(["team-shop", "team-old", "team-same", "team-plain"].map(|to| row("m", "e", to, t)));
+        rows.extend([
+            row("debug", "e", "team-shop", t),
+            row("debug", "e", "team-old", t),
+            row("n", "", "team-same", t),
+        ]);
+        assert_eq!(node.write_as("agent", rows).await.status, 204);
+    }
+    let direct = series(&[("__name__", "n"), ("namespace", "team-same"), ("passes", "x")], &[(now, 1.0)]);
+    assert_eq!(node.write_as("team-same", vec![direct]).await.status, 204);
+    let circle = node.write_as("agent", vec![row("m", "e", "team-ping", now)]).await;
+    assert!(circle.status == 400 && circle.body.contains("moved 4 times"), "{circle:?}");
+    let stored = node.api_get_as(Some("~.*"), "query", &[("query", "{namespace!=''}")]).await;
+    let expected = [
+        "team-plain m team-plain x e",
+        "team-same m team-same x ",
+        "team-same n team-same x ",
+        "team-same n team-same xx ",
+        "team-shop m team-old x ",
+        "team-shop m team-shop x ",
+    ];
+    let names = ["__tenant_id__", "__name__", "namespace", "passes", "email"];
+    assert_eq!(found(&stored, &names), expected.map(str::to_owned).into());
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_ha_pair_is_elected_once_for_all_its_tenants() {
     let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
     let node = start(dir.path(), json!({}), json!({"accept_ha_samples": true})).await;

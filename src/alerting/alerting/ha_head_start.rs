@@ -64,7 +64,7 @@ mod tests {
     fn delays(starts: &mut HeadStarts, name: &str, elected: &[(&str, &str, i64, i64)], now_s: i64) -> bool {
         let elected = BTreeMap::from_iter(elected.iter().map(|&(cluster, replica, since_s, seen_s)| {
             let (replica, since_ms, seen_ms) = (replica.to_owned(), since_s * 1000, seen_s * 1000);
-            let winner = ElectedReplica { replica, since_ms, seen_ms, lag_ms: 0, predecessor_until_ms: None };
+            let winner = ElectedReplica { replica, since_ms, seen_ms, ..ElectedReplica::default() };
             ((TenantId::anonymous(), cluster.to_owned()), winner)
         }));
         let candidate = HaReplica { tenant: TenantId::anonymous(), cluster: OWN.into(), name: name.into() };

@@ -12,15 +12,17 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::ha_head_start::HeadStarts;
+use super::messages::HaStandby;
 use super::metrics::{HaReplicaLabels, Metrics};
 use super::replicated::client::Client;
+use super::replicated::command::Command;
 use super::replicated::elected::{ElectedReplica, HaClusterKey};
 use super::replicated::elections::{
     CLUSTER_EXPIRY_MS, ObserveReplica, REFRESH_INTERVAL_MS, differ_by_at_least, is_overtaken,
 };
 use crate::env::work::spawn;
 use crate::error::{Error, Kind};
-use crate::ingest::limits::ha::{HaElections, HaReplica};
+use crate::ingest::limits::ha::{HaElection, HaElections, HaReplica};
 use crate::meta::protocol;
 
 fn key_of(replica: &HaReplica) -> HaClusterKey {
@@ -37,8 +39,8 @@ pub struct ReplicaElections {
     metrics: Metrics,
     /// The replica that the metric names for each cluster.
     exported: Mutex<BTreeMap<HaClusterKey, String>>,
-    /// Clusters with a last-seen update in flight.
-    refreshing: Arc<Mutex<BTreeSet<HaClusterKey>>>,
+    /// Replicas with a last-seen update in flight.
+    refreshing: Arc<Mutex<BTreeSet<HaReplica>>>,
     head_starts: Mutex<HeadStarts>,
 }
 
@@ -47,14 +49,18 @@ impl ReplicaElections {
         Self { client, metrics, exported: Mutex::default(), refreshing: Arc::default(), head_starts: Mutex::default() }
     }
 
-    /// Updates the elected replica's last-seen time in the background, so its samples are not delayed.
-    fn refresh(&self, key: HaClusterKey, command: ObserveReplica) {
+    /// Updates a replica's last-seen time in the background, so its samples are not delayed.
+    fn refresh(&self, replica: &HaReplica, command: impl Command + Send + Sync + 'static) {
+        if !(self.client.meta.clock.is_synchronised() && self.refreshing.lock().insert(replica.clone())) {
+            return;
+        }
+        let replica = replica.clone();
         let (client, refreshing) = (self.client.clone(), Arc::clone(&self.refreshing));
         spawn(async move {
             if let Err(e) = client.propose(&command).await {
-                tracing::debug!(cluster = key.1, error = %e, "cannot update the last-seen time of an HA replica");
+                tracing::debug!(cluster = replica.cluster, error = %e, "cannot update the last-seen time of an HA replica");
             }
-            refreshing.lock().remove(&key);
+            refreshing.lock().remove(&replica);
         });
     }
 
@@ -72,15 +78,26 @@ impl ReplicaElections {
             let message = "the replica that is elected under other selectors goes first: retry";
             return Err(Error::new(Kind::Unavailable, message));
         }
+        self.check_room(&command)?;
         let response = self.client.propose(&command).await?;
         let is_elected = response.map_err(|rejection| Error::new(Kind::Invalid, rejection.to_string()))? == 1;
         if is_elected {
             let HaReplica { tenant, cluster, name } = &command.replica;
             tracing::info!(%tenant, cluster, replica = name, "elected an HA replica");
-            // The request needs the end of the predecessor, which it reads from the local state.
-            self.client.barrier().await?;
         }
+        // The request reads the winner and the end of its predecessor from the local state.
+        self.client.barrier().await?;
         Ok(is_elected)
+    }
+
+    /// Spares the alerting group a proposal for each request that has a cluster beyond the limit.
+    fn check_room(&self, command: &ObserveReplica) -> Result<(), Error> {
+        let state = self.client.state.read();
+        if state.elected.contains_key(&key_of(&command.replica)) {
+            return Ok(());
+        }
+        let room = state.check_room(&command.replica.tenant, command.seen_ms, command.max_clusters);
+        room.map_err(|rejection| Error::new(Kind::Invalid, rejection.to_string()))
     }
 
     fn command(&self, replica: HaReplica, newest_ms: i64, max_clusters: u64) -> ObserveReplica {
@@ -142,8 +159,24 @@ impl HaElections for ReplicaElections {
             let is_old = differ_by_at_least(now, current.arrived_ms(), REFRESH_INTERVAL_MS);
             current.replica == replica.name && (has_advanced || is_old)
         });
-        if is_due && self.client.meta.clock.is_synchronised() && self.refreshing.lock().insert(key.clone()) {
-            self.refresh(key, self.command(replica.clone(), newest_ms, max_clusters));
+        if is_due {
+            self.refresh(replica, self.command(replica.clone(), newest_ms, max_clusters));
+        }
+    }
+
+    fn election(&self, replica: &HaReplica) -> Option<HaElection> {
+        let (state, now_ms) = (self.client.state.read(), self.client.meta.clock.now_ms());
+        let current = state.elected.get(&key_of(replica))?;
+        Some(HaElection { elected: current.replica.clone(), standbys: current.standbys_at(now_ms).cloned().collect() })
+    }
+
+    fn stand_by(&self, replica: &HaReplica) {
+        let (HaReplica { tenant, cluster, name }, arrived_ms) = (replica, self.client.meta.clock.now_ms());
+        let is_awaited = |current: &ElectedReplica| current.awaits_standby(name, arrived_ms);
+        let is_due = self.client.state.read().elected.get(&key_of(replica)).is_some_and(is_awaited);
+        if is_due {
+            let (tenant, cluster) = (tenant.to_string(), cluster.clone());
+            self.refresh(replica, HaStandby { tenant, cluster, replica: name.clone(), arrived_ms });
         }
     }
 

@@ -214,6 +214,14 @@ pub const TENANT_DRILLS: u32 = 15;
 #[doc(hidden)]
 pub const DISTINCT_SENDERS: u32 = 15;
 
+/// The series of an HA replica share the fate of their sender, and the alerting group records standbys.
+#[doc(hidden)]
+pub const PAIRS_BY_SENDER: u32 = 15;
+
+/// A moved series is relabelled by the tenant that gets it.
+#[doc(hidden)]
+pub const RULES_AFTER_MOVES: u32 = 15;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

@@ -173,8 +173,14 @@ impl Limits {
             rules.insert(0, set);
             rules.push(last);
         }
-        rules.extend(self.drop_labels.iter().map(|name| removal_of(name)));
+        rules.extend(self.dropping_rules());
         rules
+    }
+
+    /// `drop_labels` as rules.
+    #[doc(hidden)]
+    pub fn dropping_rules(&self) -> Vec<Relabel> {
+        self.drop_labels.iter().map(|name| removal_of(name)).collect()
     }
 }
 

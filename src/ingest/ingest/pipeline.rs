@@ -30,7 +30,7 @@ use super::forward::distributor::Distributor;
 use super::idle::Idleness;
 use super::limits::admit::admit;
 use super::limits::gate::Gate;
-use super::limits::ha::HaElections;
+use super::limits::ha::{HaElections, HaSenders};
 use super::limits::rates::RateLimiter;
 use super::limits::sender_clocks::SenderClocks;
 use super::limits::series_budget::SeriesBudgets;
@@ -81,6 +81,8 @@ pub struct Ingest {
     pub stored: OnceLock<Arc<dyn StoredSamples>>,
     /// Elects HA replicas. Set once rule evaluation has started, because the alerting group stores the elections.
     pub elections: OnceLock<Arc<dyn HaElections>>,
+    #[doc(hidden)]
+    pub ha_senders: HaSenders,
     /// Rejects writes while in-flight requests, head memory or the flush backlog exceed their limits.
     pub gate: Gate,
     /// Per-tenant rate limits.

@@ -2,7 +2,7 @@
 //!
 //! The rules run once for a series. Their result is kept as an *edit*, which most series share with many others.
 //!
-//! *Invariants:* a batch is shaped once, because rules need not be idempotent. Two series that become equal are reported
+//! *Invariants:* rules run once on a batch, because they need not be idempotent. Two series that become equal are reported
 //! if they are sent side by side, but not if one succeeds the other, as pods do. Nor are deltas, which add up.
 //!
 //! *Not here:* the rules (`relabel`), pushed groups (`scrape::internal`), other nodes' series (`arrivals`),
@@ -10,6 +10,7 @@
 
 mod arrivals;
 mod moves;
+mod new_tenants;
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ use crate::model::labels::{LabelBounds, LabelIter, SeriesHasher, push_canonical}
 use crate::model::{Batch, Labels, NodeId, SeriesRow, TenantId};
 use crate::problems::kinds;
 use crate::relabel::Relabeller;
-use moves::NewTenants;
 pub use moves::{MovedSeries, Rights};
+use new_tenants::NewTenants;
 
 /// A series that is not sent between two sweeps is forgotten.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
@@ -42,8 +43,24 @@ const MIN_CAPACITY: usize = 7_000_000;
 /// What the tables take for each remembered series when they double.
 const GROWTH_BYTES: usize = 176;
 const MAX_EXTRA_BYTES: usize = 64 << 20;
+/// Keeps what [`Pass::DropLabels`] makes of a series apart from what all rules make of it.
+const DROP_LABELS_SALT: u64 = 0x9E37_79B9_7F4A_7C15;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
+
+/// Which of a tenant's rules run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    All,
+    /// For series that come from a tenant with the same `metric_relabel_configs`.
+    DropLabels,
+}
+
+impl Pass {
+    fn salt(self) -> u64 {
+        if self == Self::All { 0 } else { DROP_LABELS_SALT }
+    }
+}
 
 #[derive(PartialEq, Eq, Hash)]
 enum Edit {
@@ -115,6 +132,8 @@ struct Room {
 struct Shaper {
     limits: Arc<Limits>,
     rules: Relabeller,
+    /// The last of `rules`.
+    drop_labels: Relabeller,
     hasher: SeriesHasher,
     results: RwLock<Results>,
     /// Rules that only drop series make none equal.
@@ -141,8 +160,9 @@ impl Shaping {
         }
         let (rules, hasher) = (Relabeller::new(&limits.moving_rules(tenant))?, SeriesHasher::new(tenant.as_str()));
         let changes_labels = limits.shaping_rules(tenant).iter().any(|rule| rule.changes_labels());
+        let drop_labels = Relabeller::new(&limits.dropping_rules())?;
         let (results, positions) = (RwLock::default(), Mutex::default());
-        let shaper = Arc::new(Shaper { limits, rules, hasher, results, changes_labels, positions });
+        let shaper = Arc::new(Shaper { limits, rules, drop_labels, hasher, results, changes_labels, positions });
         tenants.insert(tenant.clone(), Arc::clone(&shaper));
         Ok(shaper)
     }
@@ -171,7 +191,7 @@ impl Shaping {
 impl Ingest {
     /// Returns what the rules have dropped. It counts as written, so that the sender sees no error. A series that they
     /// move has its new tenant in a label.
-    fn relabel(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> WriteOutcome {
+    fn relabel(&self, tenant: &TenantId, pass: Pass, batch: &mut Batch, bounds: &mut LabelBounds) -> WriteOutcome {
         let limits = self.config.limits_of(tenant);
         let capacity = MIN_CAPACITY.max(limits.max_global_series_per_user.saturating_mul(2) as usize);
         let shaper = match limits.has_shaping().then(|| self.shaping.shaper(tenant, limits)) {
@@ -187,7 +207,7 @@ impl Ingest {
             }
         };
         let mut room = Room { series: capacity, memory: self.config.memory().clone() };
-        let (dropped, suspect) = shaper.shape(batch, bounds, &mut room, self.clock.now_ms().saturating_mul(1000));
+        let (dropped, suspect) = shaper.shape(pass, batch, bounds, &mut room, self.clock.now_ms().saturating_mul(1000));
         if let Some((labels, is_certain)) = suspect {
             let (series, compared) = (describe(labels.canonical()), room.series);
             let limit = if compared < capacity { "memory_limit_bytes" } else { "limits.max_global_series_per_user" };
@@ -208,18 +228,22 @@ impl Shaper {
     /// Also returns a series that may have become equal to another, and whether that is certain.
     fn shape(
         &self,
+        pass: Pass,
         batch: &mut Batch,
         bounds: &mut LabelBounds,
         room: &mut Room,
         now_us: i64,
     ) -> (WriteOutcome, Option<(Labels, bool)>) {
+        if pass != Pass::All {
+            batch.series.iter_mut().for_each(|row| row.hash ^= pass.salt());
+        }
         let (mut results, mut surplus) = (self.results.read(), Map::default());
         let mut known = results.find_all(&batch.series);
         if known.iter().any(Option::is_none) {
             let new =
                 Vec::from_iter(batch.series.iter().zip(known).filter(|(_, known)| known.is_none()).map(|(row, _)| row));
             drop(results);
-            surplus = self.learn(batch, new, room, now_us);
+            surplus = self.learn(pass, batch, new, room, now_us);
             results = self.results.read();
             known = results.find_all(&batch.series);
         }
@@ -238,7 +262,7 @@ impl Shaper {
                     known.edit.as_deref()
                 }
                 None => {
-                    let edit = surplus.remove(&row.hash).unwrap_or_else(|| self.relabel(sent).0);
+                    let edit = surplus.remove(&row.hash).unwrap_or_else(|| self.relabel(pass, sent).0);
                     let is_uncompared = matches!(edit, Some(Edit::Set(_))) && results.by_hash.len() >= room.series;
                     if is_uncompared && merged.is_none() && !is_delta((samples, histograms), row) {
                         merged = Labels::from_canonical(sent).zip(Some(false));
@@ -247,7 +271,7 @@ impl Shaper {
                 }
             };
             match edit {
-                None => {}
+                None => row.hash ^= pass.salt(),
                 Some(Edit::Drop) => {
                     dropped.samples += row.samples.len() as u64;
                     dropped.histograms += row.histograms.len() as u64;
@@ -266,8 +290,15 @@ impl Shaper {
     }
 
     /// Relabels new series. Returns the edits for which there is no room.
-    fn learn(&self, batch: &Batch, new: Vec<&SeriesRow>, room: &mut Room, now_us: i64) -> Map<u64, Option<Edit>> {
-        let new = Vec::from_iter(new.into_iter().map(|row| (row, self.relabel(batch.labels_of(row)))));
+    fn learn(
+        &self,
+        pass: Pass,
+        batch: &Batch,
+        new: Vec<&SeriesRow>,
+        room: &mut Room,
+        now_us: i64,
+    ) -> Map<u64, Option<Edit>> {
+        let new = Vec::from_iter(new.into_iter().map(|row| (row, self.relabel(pass, batch.labels_of(row)))));
         let (results, mut surplus) = (&mut *self.results.write(), Map::default());
         // Asked under the lock: writes that each fit into the tables can double them together.
         if room.memory.admit(results.growth_bytes(new.len()), Need::Growth).is_err() {
@@ -283,7 +314,7 @@ impl Shaper {
                 let rivals = results.rivals(hash, result).filter(|rival| !(is_delta && rival.is_delta));
                 rivals.for_each(|rival| rival.has_rival.store(true, Relaxed));
             }
-            if matches!(edit, Some(Edit::Set(_))) {
+            if !matches!(edit, Some(Edit::Drop)) && result != hash {
                 results.sources.insert(result, hash);
             }
             let edit = edit.map(|edit| Arc::clone(results.edits.get_or_insert(Arc::new(edit))));
@@ -296,9 +327,10 @@ impl Shaper {
     }
 
     /// The edit, and the hash of the result.
-    fn relabel(&self, canonical: &str) -> (Option<Edit>, u64) {
+    fn relabel(&self, pass: Pass, canonical: &str) -> (Option<Edit>, u64) {
         let sent = Labels::from_sorted(LabelIter::over(canonical));
-        let Some(result) = self.rules.result(&sent) else { return (Some(Edit::Drop), 0) };
+        let rules = if pass == Pass::All { &self.rules } else { &self.drop_labels };
+        let Some(result) = rules.result(&sent) else { return (Some(Edit::Drop), 0) };
         let removed = sent.iter().filter(|(name, _)| !result.has(name)).map(|(name, _)| (name, ""));
         let set = result.iter().filter(|(name, value)| sent.get(name) != *value);
         let mut changes = Vec::from_iter(removed.chain(set).map(|(name, value)| (name.to_owned(), value.to_owned())));
@@ -387,7 +419,7 @@ mod tests {
             let (mut batch, mut bounds) = (batch_of(&shaper, &[("a", "1"), ("a", "2")]), LabelBounds::UNKNOWN);
             batch.samples = starts.map(|start| crate::model::SampleRow { t: 1, v: 1.0, start }).into();
             (batch.series[0].samples, batch.series[1].samples) = (0..1, 1..2);
-            let merged = shaper.shape(&mut batch, &mut bounds, &mut room_for(2), 1).1;
+            let merged = shaper.shape(Pass::All, &mut batch, &mut bounds, &mut room_for(2), 1).1;
             assert_eq!(merged.is_some(), is_reported, "{starts:?}");
         }
     }
@@ -398,7 +430,10 @@ mod tests {
             let shaper = without_pod(&Shaping::default());
             let (mut batch, mut bounds) = (batch_of(&shaper, &[("a", "1"), ("b", "1")]), LabelBounds::UNKNOWN);
             assert_eq!(
-                shaper.shape(&mut batch, &mut bounds, &mut room_for(capacity), 1).1.map(|(_, is_certain)| is_certain),
+                shaper
+                    .shape(Pass::All, &mut batch, &mut bounds, &mut room_for(capacity), 1)
+                    .1
+                    .map(|(_, is_certain)| is_certain),
                 expected
             );
             assert_eq!(batch.labels_of(&batch.series[1]), Labels::from_pairs([("job", "b")]).canonical());
@@ -414,7 +449,7 @@ mod tests {
             for (job, mut room) in rooms.into_iter().enumerate() {
                 let (job, mut bounds) = (job.to_string(), LabelBounds::UNKNOWN);
                 let mut batch = batch_of(&shaper, &[(job.as_str(), "1")]);
-                is_reported |= shaper.shape(&mut batch, &mut bounds, &mut room, 1).1.is_some();
+                is_reported |= shaper.shape(Pass::All, &mut batch, &mut bounds, &mut room, 1).1.is_some();
                 assert_eq!(batch.labels_of(&batch.series[0]), Labels::from_pairs([("job", job)]).canonical());
                 slots.push(shaper.results.read().by_hash.capacity());
             }

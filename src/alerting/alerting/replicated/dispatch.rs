@@ -50,6 +50,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::AnnounceLabels::KIND, super::external_labels::apply),
     (proto::ArrangeSteps::KIND, super::arrangement::apply),
     (proto::ForgetLate::KIND, super::late::apply),
+    (proto::HaStandby::KIND, super::standbys::apply),
 ];
 
 /// Whether this release can apply an entry.

@@ -2,13 +2,15 @@
 //!
 //! *Not here:* the command that elects (`elections`), and its proposer (`ha_tracker`).
 
+use std::collections::BTreeMap;
+
 use crate::model::TenantId;
 
 /// The tenant and name of an HA cluster.
 pub(crate) type HaClusterKey = (TenantId, String);
 
 /// The replica whose samples are accepted for an HA cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ElectedReplica {
     pub replica: String,
     /// When the replica was elected.
@@ -19,6 +21,8 @@ pub struct ElectedReplica {
     pub lag_ms: i64,
     /// The time until which the replica that it replaced may have sent samples.
     pub predecessor_until_ms: Option<i64>,
+    /// From level 15: other replicas, and when their last recorded requests arrived (`standbys`).
+    pub standbys: BTreeMap<String, i64>,
 }
 
 impl ElectedReplica {

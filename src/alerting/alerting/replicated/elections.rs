@@ -9,7 +9,7 @@
 //! *Not here:* proposing (`ha_tracker`), dropping the samples of other replicas (`ingest::limits::ha`).
 
 use super::command::{Command, reply};
-use super::elected::{ElectedReplica, HaClusterKey};
+use super::elected::ElectedReplica;
 use super::state::{CommandRejection, State};
 use crate::alerting::messages::HaFailover;
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
@@ -70,7 +70,7 @@ impl State {
         let key = (tenant, cluster);
         let lag_ms = arrived_ms.saturating_sub(seen_ms);
         let candidate =
-            ElectedReplica { replica: name, since_ms: seen_ms, seen_ms, lag_ms, predecessor_until_ms: None };
+            ElectedReplica { replica: name, since_ms: seen_ms, seen_ms, lag_ms, ..ElectedReplica::default() };
         if let Some(current) = self.elected.get_mut(&key) {
             if current.replica == candidate.replica {
                 // A slightly earlier arrival is skew between nodes.
@@ -81,25 +81,43 @@ impl State {
             } else if is_overtaken(current, seen_ms, arrived_ms) {
                 let until_ms = current.seen_ms.saturating_add(REFRESH_INTERVAL_MS).min(arrived_ms);
                 let predecessor_until_ms = (self.level >= protocol::ALERTING_SECTIONS).then_some(until_ms);
-                *current = ElectedReplica { predecessor_until_ms, ..candidate };
+                let standbys = std::mem::take(&mut current.standbys);
+                let former = std::mem::replace(current, ElectedReplica { predecessor_until_ms, standbys, ..candidate });
+                // It may only be slow with this cluster, and still hold others.
+                if self.level >= protocol::PAIRS_BY_SENDER {
+                    current.note_standby(former.replica, arrived_ms);
+                }
             } else {
                 return Ok(false);
             }
             return Ok(true);
         }
-        let is_expired = |(tenant, _): &HaClusterKey, entry: &ElectedReplica| {
-            *tenant == key.0 && seen_ms.saturating_sub(entry.seen_ms) >= CLUSTER_EXPIRY_MS
-        };
-        self.elected.retain(|cluster, entry| !is_expired(cluster, entry));
-        let count = self.elected.keys().filter(|(tenant, _)| *tenant == key.0).count() as u64;
+        self.elected.retain(|(tenant, _), entry| *tenant != key.0 || !is_expired(entry, seen_ms));
+        self.check_room(&key.0, seen_ms, max_clusters)?;
+        self.elected.insert(key, candidate);
+        Ok(true)
+    }
+
+    /// Fails if the tenant may have no further HA cluster.
+    pub(in crate::alerting) fn check_room(
+        &self,
+        tenant: &TenantId,
+        seen_ms: i64,
+        max_clusters: u64,
+    ) -> Result<(), CommandRejection> {
+        let own = self.elected.range((tenant.clone(), String::new())..).take_while(|((own, _), _)| own == tenant);
+        let count = own.filter(|(_, entry)| !is_expired(entry, seen_ms)).count() as u64;
         if count >= max_clusters {
             let message =
                 format!("the tenant has {count} HA clusters, the limit is {max_clusters} (limits.ha_max_clusters)");
             return Err(CommandRejection::Invalid(message));
         }
-        self.elected.insert(key, candidate);
-        Ok(true)
+        Ok(())
     }
+}
+
+fn is_expired(elected: &ElectedReplica, seen_ms: i64) -> bool {
+    seen_ms.saturating_sub(elected.seen_ms) >= CLUSTER_EXPIRY_MS
 }
 
 /// Whether the record dates from before a clock was set back. It would keep an idle replica elected.

@@ -48,6 +48,7 @@ pub(crate) mod sender;
 pub(crate) mod served_tenants;
 mod shard_outages;
 pub mod snapshot;
+mod standbys;
 pub mod state;
 mod succession;
 #[cfg(test)]

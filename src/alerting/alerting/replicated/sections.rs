@@ -11,7 +11,8 @@ pub(in crate::alerting) fn collect(state: &State) -> Sections {
     let failed_writes = state.failed_writes.0.clone().into();
     let has_lag = state.elected.values().any(|elected| elected.lag_ms != 0);
     let replica_lags_ms = state.elected.values().filter(|_| has_lag).map(|elected| elected.lag_ms).collect();
-    let writes = WriteSections { failovers: super::elections::collect(state), failed_writes, replica_lags_ms };
+    let (failovers, standbys) = (super::elections::collect(state), super::standbys::collect(state));
+    let writes = WriteSections { failovers, failed_writes, replica_lags_ms, standbys };
     Sections {
         level: state.level,
         defaults: Some(state.defaults.clone()).filter(|defaults| *defaults != Default::default()),
@@ -32,6 +33,7 @@ pub(in crate::alerting) fn restore(state: &mut State, sections: &Sections) -> Re
     state.defaults = sections.defaults.clone().unwrap_or_default();
     if let Some(writes) = &sections.writes {
         super::elections::restore(state, &writes.failovers)?;
+        super::standbys::restore(state, &writes.standbys)?;
         state.elected.values_mut().zip(&writes.replica_lags_ms).for_each(|(elected, ms)| elected.lag_ms = *ms);
         state.failed_writes.0 = writes.failed_writes.clone().into();
     }

@@ -148,10 +148,9 @@ pub(super) fn decode_with_sections(bytes: &[u8]) -> Result<(State, &[u8]), Malfo
             let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
             let (cluster, replica) = (r.str("cluster")?.to_owned(), r.str("replica")?.to_owned());
             let (since_ms, seen_ms) = (r.zigzag("time")?, r.zigzag("time")?);
-            state.elected.insert(
-                (tenant, cluster),
-                ElectedReplica { replica, since_ms, seen_ms, lag_ms: 0, predecessor_until_ms: None },
-            );
+            state
+                .elected
+                .insert((tenant, cluster), ElectedReplica { replica, since_ms, seen_ms, ..ElectedReplica::default() });
         }
     }
     let encoded_sections = r.rest();

@@ -35,7 +35,7 @@ section! {
         /// Limits on the active series with some labels, as in `[{label_set: {team: a}, limits: {max_series: 1000}}]`.
         /// An empty `label_set` stands for the series of no other entry.
         limits_per_label_set: List<LabelSetLimit> = List::default();
-        /// Relabelling rules for pushed series.
+        /// Relabelling rules for pushed series, also for those that the rules of another tenant move here.
         metric_relabel_configs: List<Relabel> = List::default();
         /// Those rules move no series to a new tenant once the cluster has this many tenants.
         max_tenants_from_labels: u32 = 1000;
@@ -112,7 +112,7 @@ section! {
         /// Whether to deduplicate samples from HA pairs. One replica per HA cluster is elected, and samples from the
         /// others are dropped. After 30 s without samples, another replica takes over.
         accept_ha_samples: bool = false;
-        /// Label that identifies an HA cluster.
+        /// External label that identifies an HA cluster. A value that only an exporter sets identifies none.
         ha_cluster_label: String = "cluster".to_owned();
         /// Label that identifies a replica within an HA cluster. It is not stored. With `__name__` or the cluster
         /// label, nothing is deduplicated.

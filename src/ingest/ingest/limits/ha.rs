@@ -6,10 +6,14 @@
 //!
 //! *Invariants:* samples of the elected replica are stored without the replica label. Samples of other replicas are
 //! dropped but acknowledged. Series that lack either label are stored unchanged. A request may contain series of
-//! several clusters. A replica needs an acceptable sample to be elected, and rejected samples do not keep it elected.
+//! several senders. A replica needs an acceptable sample to be elected, and rejected samples do not keep it elected.
 //! Samples from before a failover, of either replica, are dropped only where the series has samples on both sides.
 //!
-//! *Not here:* electing replicas (`alerting::replicated::elections`).
+//! *Not here:* which cluster a sender belongs to (`senders`), which election decides on a series (`verdicts`), electing
+//! replicas (`alerting::replicated::elections`).
+
+mod senders;
+mod verdicts;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
@@ -30,10 +34,9 @@ use crate::ingest::{Ingest, IngestError};
 use crate::model::cold::CollectTree;
 use crate::model::labels::{LabelBounds, LabelIter, SeriesHasher, push_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, METRIC_NAME, Selectors, SeriesRow, TenantId};
+pub use senders::HaSenders;
+use verdicts::{HaVerdict, HaVerdicts, judge};
 
-/// A request fails as a whole if more replicas than this are rejected, for example by `limits.ha_max_clusters`,
-/// because each rejection costs a Raft proposal. Replicas that are merely not elected do not count.
-const MAX_REJECTED_REPLICAS: usize = 100;
 /// A replica counts as seen once its request takes this long, so that slow shards do not cause a failover.
 const SLOW_REQUEST: Duration = Duration::from_secs(1);
 /// The backlog of a new replica fills all longer gaps between stored samples. This is PromQL's default lookback.
@@ -52,17 +55,28 @@ pub struct HaReplica {
 impl HaReplica {
     /// The replica as it stands for election. Senders compete only if they may write the same series, or one team could
     /// make a standby of another's sender.
-    fn among(&self, selectors: Option<&Selectors>) -> Self {
-        let Some(selectors) = selectors else { return self.clone() };
-        let cluster = format!("{}#{:016x}", self.cluster, xxh3_64(selectors.to_string().as_bytes()));
-        Self { cluster, ..self.clone() }
+    fn among(self, selectors: Option<u64>) -> Self {
+        let Some(hash) = selectors else { return self };
+        Self { cluster: format!("{}#{hash:016x}", self.cluster), ..self }
     }
+}
+
+fn selectors_hash(selectors: Option<&Selectors>) -> Option<u64> {
+    selectors.map(|selectors| xxh3_64(selectors.to_string().as_bytes()))
 }
 
 /// The value of the cluster label, from the name under which a cluster holds its election.
 pub fn cluster_label_of(election: &str) -> &str {
     let is_hash = |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     election.rsplit_once('#').filter(|(_, hash)| is_hash(hash)).map_or(election, |(label, _)| label)
+}
+
+/// The replicas of one cluster, by the values of their replica label.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HaElection {
+    pub elected: String,
+    /// Those for which [`HaElections::stand_by`] was called lately.
+    pub standbys: Vec<String>,
 }
 
 /// Tracks the elected replica of each HA cluster.
@@ -76,6 +90,12 @@ pub trait HaElections: Send + Sync {
 
     /// Records that an elected replica has just sent samples up to `newest_ms`, so that it stays elected.
     fn renew(&self, replica: &HaReplica, newest_ms: i64, max_clusters: u64);
+
+    /// The election of a replica's cluster, as far as this node knows.
+    fn election(&self, replica: &HaReplica) -> Option<HaElection>;
+
+    /// Records that a replica which is not elected still sends.
+    fn stand_by(&self, replica: &HaReplica);
 
     /// After a failover, the time until which the stored samples may come from another replica than this one, and may
     /// lack some of its own.
@@ -97,21 +117,6 @@ struct Standing {
     newest_ms: i64,
 }
 
-/// What happens to the series of a replica.
-enum HaVerdict {
-    /// With the time of its newest sample.
-    Elected(i64),
-    /// With the time until which its samples may still fill holes, if it has such samples.
-    Standby(Option<i64>),
-    /// An election is due, but the replica has no acceptable sample. Later stages reject each with its reason.
-    Unelectable,
-    /// The replica's cluster is rejected with this message.
-    Rejected(String),
-}
-
-/// Verdicts by cluster and replica.
-type HaVerdicts = BTreeMap<String, BTreeMap<String, HaVerdict>>;
-
 /// Counts of samples and exemplars dropped because their replica is not elected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HaDropCounts {
@@ -129,11 +134,10 @@ impl Ingest {
         limits: &Limits,
         outcome: &mut WriteOutcome,
     ) -> Result<Option<HaRole>, IngestError> {
-        let (tenant, selectors) = (write.tenant, write.selectors.as_deref());
-        let (verdicts, sent_label_bytes) =
-            (self.judge_replicas((tenant, selectors), batch, limits).await?, batch.labels.len());
+        let (tenant, selectors) = (write.tenant, selectors_hash(write.selectors.as_deref()));
+        let (verdicts, sent_label_bytes) = (judge(write, batch, limits).await?, batch.labels.len());
         let mut elected = elected_replicas(tenant, &verdicts);
-        let contested = self.contested_times(&elected, selectors, &verdicts);
+        let contested = self.contested_times(tenant, selectors, &verdicts);
         let mut dropped = apply_verdicts(batch, tenant, limits, &verdicts, &mut outcome.rejected);
         let result = {
             let mut store = pin!(async {
@@ -153,9 +157,11 @@ impl Ingest {
             let (moved, mut clusters) = (write.moved.lock(), BTreeSet::new());
             for batch in moved.iter().map(|part| &part.batch).chain([&*batch]) {
                 let admitted = batch.series.iter().filter(|row| batch.times_of(row).next().is_some());
-                clusters.extend(admitted.filter_map(|row| value_of(batch.labels_of(row), &limits.ha_cluster_label)));
+                clusters.extend(admitted.map(|row| value_of(batch.labels_of(row), &limits.ha_cluster_label)));
             }
-            elected.retain(|one| outcome.samples + outcome.histograms > 0 && clusters.contains(&*one.replica.cluster));
+            // A series whose cluster label was relabelled away may be of any cluster.
+            let is_stored = |cluster: &str| clusters.contains(&Some(cluster)) || clusters.contains(&None);
+            elected.retain(|one| outcome.samples + outcome.histograms > 0 && is_stored(&one.replica.cluster));
         }
         self.renew_elections(&elected, selectors, limits);
         self.metrics.ha_dropped.inc_by(dropped.samples + dropped.histograms);
@@ -163,83 +169,41 @@ impl Ingest {
         outcome.samples += dropped.samples;
         outcome.histograms += dropped.histograms;
         outcome.exemplars += dropped.exemplars;
-        result.map(|()| match elected.pop() {
-            Some(one) => Some(HaRole::Elected(one.replica.name)),
+        let mut all = verdicts.values().flatten();
+        let carried = all.find(|(_, verdict)| matches!(verdict, HaVerdict::Carried(_))).map(|(name, _)| name.clone());
+        result.map(|()| match elected.pop().map(|one| one.replica.name).or(carried) {
+            Some(name) => Some(HaRole::Elected(name)),
             None => (!contested.is_empty()).then_some(HaRole::Predecessor),
         })
     }
 
-    fn renew_elections(&self, elected: &[Standing], selectors: Option<&Selectors>, limits: &Limits) {
+    fn renew_elections(&self, elected: &[Standing], selectors: Option<u64>, limits: &Limits) {
         let Some(elections) = self.elections.get() else { return };
         for Standing { replica, newest_ms } in elected {
-            elections.renew(&replica.among(selectors), *newest_ms, max_clusters(limits));
+            elections.renew(&replica.clone().among(selectors), *newest_ms, max_clusters(limits));
         }
     }
 
-    /// By cluster, the time until which the samples that a request keeps must be compared with the stored ones.
+    /// By cluster label, the time until which the samples that a request keeps must be compared with the stored ones.
     fn contested_times(
         &self,
-        elected: &[Standing],
-        selectors: Option<&Selectors>,
+        tenant: &TenantId,
+        selectors: Option<u64>,
         verdicts: &HaVerdicts,
     ) -> BTreeMap<String, i64> {
-        let of_elected = elected.iter().filter_map(|Standing { replica, .. }| {
-            Some((replica.cluster.clone(), self.elections.get()?.contested_until_ms(&replica.among(selectors))?))
-        });
-        let of_standbys = verdicts.iter().filter_map(|(cluster, replicas)| {
-            Some((cluster.clone(), replicas.values().find_map(HaVerdict::fills_holes_until)?))
-        });
-        of_elected.chain(of_standbys).collect_tree()
-    }
-
-    /// Decides on each replica of a batch, and holds the elections that are due.
-    async fn judge_replicas(
-        &self,
-        (tenant, selectors): (&TenantId, Option<&Selectors>),
-        batch: &Batch,
-        limits: &Limits,
-    ) -> Result<HaVerdicts, IngestError> {
-        let mut rows_by_replica: BTreeMap<(&str, &str), Vec<usize>> = BTreeMap::new();
-        for (index, row) in batch.series.iter().enumerate() {
-            if let Some(replica) = replica_of(batch.labels_of(row), limits) {
-                rows_by_replica.entry(replica).or_default().push(index);
-            }
-        }
-        // The first replica of the request wins an election.
-        let mut replicas = Vec::from_iter(rows_by_replica);
-        replicas.sort_by_key(|(_, rows)| rows[0]);
-        let (mut verdicts, mut late_before, mut over_limit) = (HaVerdicts::new(), None, 0);
-        for ((cluster, name), rows) in replicas {
+        let of_election = |cluster: &str, name: &str| {
             let replica = HaReplica { tenant: tenant.clone(), cluster: cluster.to_owned(), name: name.to_owned() };
-            let replica = replica.among(selectors);
-            let elections = self.elections.get().ok_or(IngestError::NoShards)?;
-            let times = || rows.iter().flat_map(|index| batch.times_of(&batch.series[*index]));
-            // A timestamp in the future is no lead over the other replica.
-            let newest_ms = times().max().unwrap_or(0).min(self.clock.now_ms());
-            let mut is_elected = elections.status(&replica, newest_ms).map(Ok);
-            if is_elected.is_none() {
-                let sent = batch.with_series(rows.iter().map(|index| &batch.series[*index]));
-                if self.has_acceptable_sample(tenant, sent, limits, &mut late_before).await? {
-                    is_elected = Some(elections.is_elected(replica.clone(), newest_ms, max_clusters(limits)).await);
-                }
-            }
-            let verdict = match is_elected {
-                None => HaVerdict::Unelectable,
-                Some(Ok(true)) => HaVerdict::Elected(newest_ms),
-                Some(Ok(false)) => {
-                    let until_ms = elections.contested_until_ms(&replica);
-                    HaVerdict::Standby(until_ms.filter(|until_ms| times().any(|t| t <= *until_ms)))
-                }
-                // `Invalid` rejects only this replica. Any other error means that the election itself failed.
-                Some(Err(e)) if e.kind == Kind::Invalid && over_limit < MAX_REJECTED_REPLICAS => {
-                    over_limit += 1;
-                    HaVerdict::Rejected(e.message)
-                }
-                Some(Err(e)) => return Err(IngestError::Election(e)),
-            };
-            verdicts.entry(cluster.to_owned()).or_default().insert(name.to_owned(), verdict);
-        }
-        Ok(verdicts)
+            self.elections.get()?.contested_until_ms(&replica.among(selectors))
+        };
+        let contested = verdicts.iter().filter_map(|(cluster, replicas)| {
+            let times = replicas.iter().filter_map(|(name, verdict)| match verdict {
+                HaVerdict::Elected(_) => of_election(cluster, name),
+                HaVerdict::Carried(held) => of_election(held, name),
+                _ => verdict.fills_holes_until(),
+            });
+            Some((cluster.clone(), times.max()?))
+        });
+        contested.collect_tree()
     }
 
     /// Whether a sample passes the checks of this node. `late_before` caches [`Self::late_before`] for the request.
@@ -401,7 +365,15 @@ fn replica_of<'a>(canonical: &'a str, limits: &Limits) -> Option<(&'a str, &'a s
     if limits.ha_replica_label == limits.ha_cluster_label || limits.ha_replica_label == METRIC_NAME {
         return None;
     }
-    Some((value_of(canonical, &limits.ha_cluster_label)?, value_of(canonical, &limits.ha_replica_label)?))
+    let (mut cluster, mut replica) = (None, None);
+    LabelIter::over(canonical).find_map(|(name, value)| {
+        if name == limits.ha_cluster_label {
+            cluster = Some(value);
+        } else if name == limits.ha_replica_label {
+            replica = Some(value);
+        }
+        cluster.zip(replica)
+    })
 }
 
 fn keep_elected(batch: &mut Batch, tenant: &TenantId, limits: &Limits, is_elected: impl Fn(&str, &str) -> bool) {

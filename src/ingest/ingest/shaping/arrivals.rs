@@ -131,6 +131,7 @@ impl Shaping {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Pass;
     use super::super::tests::{batch_of, room_for, without_pod};
     use super::*;
     use crate::model::labels::LabelBounds;
@@ -138,7 +139,10 @@ mod tests {
     /// Returns whether the write itself reports a merge.
     fn send(node: &Shaping, job: &str, pod: &str, at_us: i64) -> bool {
         let (shaper, mut bounds) = (without_pod(node), LabelBounds::UNKNOWN);
-        shaper.shape(&mut batch_of(&shaper, &[(job, pod)]), &mut bounds, &mut room_for(usize::MAX), at_us).1.is_some()
+        shaper
+            .shape(Pass::All, &mut batch_of(&shaper, &[(job, pod)]), &mut bounds, &mut room_for(usize::MAX), at_us)
+            .1
+            .is_some()
     }
 
     fn fetch(node: &Shaping, other: &Shaping) -> bool {
@@ -176,7 +180,10 @@ mod tests {
         let jobs = Vec::from_iter((0..ARRIVALS_PER_PAGE).map(|job| job.to_string()).chain(["last".to_owned()]));
         let series = Vec::from_iter(jobs.iter().map(|job| (job.as_str(), "b")));
         assert!(
-            shaper.shape(&mut batch_of(&shaper, &series), &mut bounds, &mut room_for(usize::MAX), 1000).1.is_none()
+            shaper
+                .shape(Pass::All, &mut batch_of(&shaper, &series), &mut bounds, &mut room_for(usize::MAX), 1000)
+                .1
+                .is_none()
         );
         assert_eq!([(); 3].map(|()| fetch(&node, &other)), [false, true, false]);
     }

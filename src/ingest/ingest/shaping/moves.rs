@@ -1,25 +1,22 @@
 //! Stores the series that a tenant's relabelling gives to other tenants, by setting `__meta_tenant_id`.
 //!
 //! *Invariants:*
-//! - A moved series gets only where its sender could have written it, and under the limits of that tenant. The rules of
-//!   that tenant do not run.
+//! - A moved series gets only where its sender could have written it, and under the rules and limits of that tenant.
+//!   Those rules may move it on. A list of rules that has just moved a series does not run on it again.
 //! - One part's failure fails the request, and holds back no other part. A retry stores nothing twice.
-//! - A label creates tenants only up to `limits.max_tenants_from_labels`. Each node counts those that it has heard of,
-//!   so nodes that admit new ones at the same moment may exceed it together.
+//! - The samples of a series whose tenant is refused are not copied.
 //!
-//! *Not here:* running the rules (`shaping`), who may write where (`api::http::access`).
+//! *Not here:* running the rules (`shaping`), who may write where (`api::http::access`), how many tenants a label may
+//! create (`new_tenants`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use parking_lot::Mutex;
 
-use super::{Edit, apply, replace_labels};
+use super::{Edit, Pass, apply, replace_labels};
 use crate::config::Limits;
 use crate::config::lists::TENANT_LABEL;
-use crate::env::LongLock;
 use crate::ingest::limits::admit::describe;
 use crate::ingest::limits::own_series::keep_own_series;
 use crate::ingest::limits::tenant_label::rename_foreign_tenant_labels;
@@ -32,8 +29,8 @@ use crate::model::{Batch, Labels, Selectors, SeriesRow, TenantId};
 
 /// Each part waits for a round of its log.
 const PARTS_IN_FLIGHT: usize = 64;
-/// A tenant that has stored anything has a table long before this.
-const NEW_TENANT_MEMORY: Duration = Duration::from_secs(24 * 3600);
+/// Rules that move a series more often send it in a circle.
+const MAX_MOVES: usize = 4;
 
 /// The series that a sender may write in a tenant, where `None` means all, or why it may not write there.
 pub type Rights = Box<dyn Fn(&TenantId) -> Result<Option<Arc<Selectors>>, String> + Send + Sync>;
@@ -48,21 +45,24 @@ pub struct MovedSeries {
     selectors: Option<Arc<Selectors>>,
 }
 
-/// The tenants without a table to which this node has moved series, and when it first did.
-#[derive(Default)]
-pub(super) struct NewTenants(Mutex<BTreeMap<TenantId, Duration>>);
+/// Rows that are taken out of a batch, by the names of their tenants. Their labels and samples are still in the batch.
+type Marked = BTreeMap<String, Vec<SeriesRow>>;
 
-impl NewTenants {
-    pub(super) fn sweep(&self, now: Duration) {
-        self.0.lock().retain(|_, since| now.saturating_sub(*since) < NEW_TENANT_MEMORY);
-    }
+/// Sorts the moved series of one request into their tenants.
+struct Mover<'a> {
+    write: &'a Write<'a>,
+    max_tenants: u32,
+    has_counted_tenants: bool,
+    /// Parts that their tenants have yet to relabel, with the number of their moves.
+    arriving: VecDeque<(MovedSeries, Option<Pass>, usize)>,
+    rejected: &'a mut Rejections,
 }
 
 impl Ingest {
     /// Applies the tenant's relabelling, and moves no series. Returns what the rules have dropped.
     #[doc(hidden)]
     pub fn shape(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> WriteOutcome {
-        let dropped = self.relabel(tenant, batch, bounds);
+        let dropped = self.relabel(tenant, Pass::All, batch, bounds);
         self.take_marked(tenant, batch, false);
         dropped
     }
@@ -70,9 +70,14 @@ impl Ingest {
     /// Like [`Self::shape`], but rejects the series that the rules move.
     #[doc(hidden)]
     pub fn shape_imported(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> Rejections {
-        let mut rejected = self.relabel(tenant, batch, bounds).rejected;
-        for (name, part) in self.take_marked(tenant, batch, self.moves_series()) {
-            reject(&part, &name, "an import moves no series: send it to that tenant", &mut rejected);
+        let mut rejected = self.relabel(tenant, Pass::All, batch, bounds).rejected;
+        for (name, rows) in self.take_marked(tenant, batch, self.moves_series()) {
+            reject(
+                (batch, &rows),
+                &name,
+                || "an import moves no series: send it to that tenant".to_owned(),
+                &mut rejected,
+            );
         }
         rejected
     }
@@ -80,15 +85,32 @@ impl Ingest {
     /// The other tenant to which the relabelling of `tenant` moves a series.
     #[doc(hidden)]
     pub fn destination(&self, tenant: &TenantId, series: &Labels) -> Option<String> {
-        self.as_stored(tenant, series.canonical()).map(|(name, _)| name).filter(|name| name != tenant.as_str())
+        let (name, _) = self.relabelled(tenant, Pass::All, series.canonical())?;
+        Some(name).filter(|name| name != tenant.as_str())
     }
 
-    /// The name of the tenant and the labels under which a pushed series is stored; `None` if it is dropped.
+    /// The name of the tenant and the labels under which a pushed series is stored; `None` if it is not.
     pub(crate) fn as_stored(&self, tenant: &TenantId, sent: &str) -> Option<(String, String)> {
+        let (mut from, (mut name, mut labels)) = (tenant.clone(), self.relabelled(tenant, Pass::All, sent)?);
+        for _ in 0..MAX_MOVES {
+            if name == from.as_str() {
+                break;
+            }
+            let to = TenantId::new(&name).ok()?;
+            if let Some(pass) = self.pass_after_move(&from, &to) {
+                (name, labels) = self.relabelled(&to, pass, &labels)?;
+            }
+            from = to;
+        }
+        (name == from.as_str()).then_some((name, labels))
+    }
+
+    /// The name of the tenant and the labels that the rules of one tenant give a series; `None` if they drop it.
+    fn relabelled(&self, tenant: &TenantId, pass: Pass, sent: &str) -> Option<(String, String)> {
         let (limits, mut labels) = (self.config.limits_of(tenant), sent.to_owned());
         let has_rules = !limits.metric_relabel_configs.is_empty();
         if limits.has_shaping() {
-            match self.shaping.shaper(tenant, limits).ok()?.relabel(sent).0 {
+            match self.shaping.shaper(tenant, limits).ok()?.relabel(pass, sent).0 {
                 Some(Edit::Drop) => return None,
                 Some(Edit::Set(changes)) => apply(sent, &changes, &mut labels),
                 None => {}
@@ -102,21 +124,33 @@ impl Ingest {
         })
     }
 
+    /// The rules of `to` that run on the series which it gets from `from`. Often both have those of `limits`.
+    fn pass_after_move(&self, from: &TenantId, to: &TenantId) -> Option<Pass> {
+        // Nodes of earlier releases would store the same series under other labels.
+        if self.distributor.context.views.current().protocol_level() < protocol::RULES_AFTER_MOVES {
+            return None;
+        }
+        let (from, to) = (self.config.limits_of(from), self.config.limits_of(to));
+        if to.metric_relabel_configs != from.metric_relabel_configs {
+            return to.has_shaping().then_some(Pass::All);
+        }
+        (!to.drop_labels.is_empty() && to.drop_labels != from.drop_labels).then_some(Pass::DropLabels)
+    }
+
     /// Nodes of earlier releases would store the same series in the sender's tenant.
     fn moves_series(&self) -> bool {
         self.distributor.context.views.current().protocol_level() >= protocol::MOVED_SERIES
     }
 
-    /// Removes the label that marks a moved series. If `moves`, takes these out of `batch`, by the names of their
-    /// tenants.
-    fn take_marked(&self, tenant: &TenantId, batch: &mut Batch, moves: bool) -> BTreeMap<String, Batch> {
+    /// Removes the label that marks a moved series. If `moves`, takes these out of `batch`.
+    fn take_marked(&self, tenant: &TenantId, batch: &mut Batch, moves: bool) -> Marked {
         // Without rules, the label is the sender's own.
         if self.config.limits_of(tenant).metric_relabel_configs.is_empty()
             || memchr::memmem::find(batch.labels.as_bytes(), TENANT_LABEL.as_bytes()).is_none()
         {
-            return BTreeMap::new();
+            return Marked::new();
         }
-        let (mut moved, mut unmarked) = (BTreeMap::<String, Vec<SeriesRow>>::new(), String::new());
+        let (mut moved, mut unmarked) = (Marked::new(), String::new());
         let Batch { labels, series, .. } = batch;
         series.retain_mut(|row| {
             let marked = &labels[row.labels.start as usize..row.labels.end as usize];
@@ -127,32 +161,7 @@ impl Ingest {
             }
             !moves
         });
-        moved.into_iter().map(|(name, rows)| (name, batch.with_series(rows.iter()))).collect()
-    }
-
-    /// Fails if `tenant` is new, and the cluster has `max` tenants. `known` caches them for one request.
-    fn admit_tenant(&self, tenant: &TenantId, max: u32, known: &mut Option<BTreeSet<TenantId>>) -> Result<(), String> {
-        let (state, new_tenants) = (self.distributor.context.views.current(), &self.shaping.new_tenants.0);
-        if state.tables.contains_key(tenant) || new_tenants.lock().contains_key(tenant) {
-            return Ok(());
-        }
-        let known = known.get_or_insert_with(|| {
-            let mut all = BTreeSet::from_iter(state.tables.keys().cloned());
-            for shard in self.distributor.context.shards.all().iter() {
-                all.extend(shard.state.lock_read().head.tenants().map(|(_, tenant)| tenant.clone()));
-            }
-            all
-        });
-        let mut new_tenants = new_tenants.lock();
-        let count = known.len() + new_tenants.keys().filter(|new| !known.contains(new)).count();
-        if count >= max as usize && !known.contains(tenant) {
-            return Err(format!(
-                "the cluster has {count} tenants, and limits.max_tenants_from_labels is {max}: correct the rule, or \
-                 raise the limit"
-            ));
-        }
-        new_tenants.insert(tenant.clone(), self.clock.monotonic());
-        Ok(())
+        moved
     }
 }
 
@@ -163,11 +172,65 @@ fn unmark<'a>(labels: &'a str, out: &mut String) -> Option<&'a str> {
     Some(tenant)
 }
 
-fn reject(part: &Batch, tenant: &str, reason: &str, rejected: &mut Rejections) {
-    rejected.add(Reason::LabelInvalid, part.times().count().max(1) as u64, || {
-        let (series, tenant) = (describe(part.labels_of(&part.series[0])), &tenant[..tenant.floor_char_boundary(200)]);
-        format!("relabelling moves {series} to the tenant {tenant:?}, but {reason}")
+fn reject(
+    (batch, rows): (&Batch, &[SeriesRow]),
+    tenant: &str,
+    reason: impl FnOnce() -> String,
+    rejected: &mut Rejections,
+) {
+    let samples: usize = rows.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
+    rejected.add(Reason::LabelInvalid, samples.max(1) as u64, || {
+        let (series, tenant) = (describe(batch.labels_of(&rows[0])), &tenant[..tenant.floor_char_boundary(200)]);
+        format!("relabelling moves {series} to the tenant {tenant:?}, but {}", reason())
     });
+}
+
+impl Mover<'_> {
+    /// Takes the marked series out of a batch, and relabels them in their new tenants. Adds what those drop to `dropped`.
+    fn sort(mut self, (batch, bounds): (&mut Batch, &mut LabelBounds), dropped: &mut WriteOutcome) -> Vec<MovedSeries> {
+        let (ingest, mut parts) = (self.write.ingest, Vec::new());
+        self.move_out(self.write.tenant, batch, 1);
+        while let Some((mut part, pass, moves)) = self.arriving.pop_front() {
+            if let Some(pass) = pass {
+                dropped.merge(&ingest.relabel(&part.tenant, pass, &mut part.batch, bounds));
+                self.move_out(&part.tenant, &mut part.batch, moves + 1);
+            }
+            if !part.batch.series.is_empty() {
+                parts.push(part);
+            }
+        }
+        parts
+    }
+
+    fn move_out(&mut self, from: &TenantId, batch: &mut Batch, moves: usize) {
+        let (ingest, max) = (self.write.ingest, self.max_tenants);
+        for (name, rows) in ingest.take_marked(from, batch, ingest.moves_series()) {
+            let rights = match moves > MAX_MOVES {
+                true => Err(format!("it has been moved {MAX_MOVES} times: correct the rules of the tenant {from}")),
+                false => self.write.rights_in(&name),
+            };
+            let (tenant, selectors) = match rights {
+                Ok(rights) => rights,
+                Err(reason) => {
+                    reject((batch, &rows), &name, || reason, self.rejected);
+                    continue;
+                }
+            };
+            if let Err(count) = ingest.admit_tenant(&tenant, max, &mut self.has_counted_tenants) {
+                let reason = || {
+                    format!(
+                        "the cluster has {count} tenants, and limits.max_tenants_from_labels is {max}: correct the rule, \
+                         or raise the limit"
+                    )
+                };
+                reject((batch, &rows), &name, reason, self.rejected);
+                continue;
+            }
+            let (pass, batch) = (ingest.pass_after_move(from, &tenant), batch.with_series(rows.iter()));
+            let part = MovedSeries { tenant, batch, outcome: WriteOutcome::default(), is_cause: false, selectors };
+            self.arriving.push_back((part, pass, moves));
+        }
+    }
 }
 
 impl Write<'_> {
@@ -179,9 +242,15 @@ impl Write<'_> {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let (ingest, tenant) = (self.ingest, self.tenant);
-        let dropped = ingest.relabel(tenant, batch, &mut bounds);
-        let marked = ingest.take_marked(tenant, batch, ingest.moves_series());
-        let mut parts = self.admit_parts(marked, limits, &mut outcome.rejected);
+        let mut dropped = ingest.relabel(tenant, Pass::All, batch, &mut bounds);
+        let mover = Mover {
+            write: self,
+            max_tenants: limits.max_tenants_from_labels,
+            has_counted_tenants: false,
+            arriving: VecDeque::new(),
+            rejected: &mut outcome.rejected,
+        };
+        let mut parts = mover.sort((batch, &mut bounds), &mut dropped);
         let bytes = parts.iter().map(|part| part.batch.bytes()).sum();
         let _copies = (bytes > 0).then(|| ingest.gate.enter_as(self.origin.priority(), bytes)).transpose()?;
         let own = self.store_part((tenant, self.selectors.as_deref()), (batch, bounds), outcome);
@@ -216,34 +285,6 @@ impl Write<'_> {
         self.ingest.admit_rate(tenant, batch, &self.ingest.config.limits_of(tenant))?;
         keep_own_series(batch, selectors, &mut outcome.rejected);
         self.ingest.store_bounded((self.origin, tenant), (batch, bounds), outcome).await
-    }
-
-    fn admit_parts(
-        &self,
-        marked: BTreeMap<String, Batch>,
-        limits: &Limits,
-        rejected: &mut Rejections,
-    ) -> Vec<MovedSeries> {
-        let (mut parts, mut known) = (Vec::new(), None);
-        for (name, batch) in marked {
-            let admitted = self.rights_in(&name).and_then(|(tenant, selectors)| {
-                self.ingest.admit_tenant(&tenant, limits.max_tenants_from_labels, &mut known)?;
-                Ok((tenant, selectors))
-            });
-            match admitted {
-                Ok((tenant, selectors)) => {
-                    parts.push(MovedSeries {
-                        tenant,
-                        batch,
-                        outcome: WriteOutcome::default(),
-                        is_cause: false,
-                        selectors,
-                    });
-                }
-                Err(reason) => reject(&batch, &name, &reason, rejected),
-            }
-        }
-        parts
     }
 
     /// The tenant with this name and the sender's selectors there, if the sender may write to it.

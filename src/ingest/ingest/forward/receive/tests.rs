@@ -103,6 +103,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
         stored: Default::default(),
         elections: Default::default(),
         shaping: Default::default(),
+        ha_senders: Default::default(),
         idleness: Default::default(),
         stuck: Default::default(),
         flusher,
