@@ -111,6 +111,7 @@ struct ForwardProgress {
 }
 
 /// The result of delivering a part, after all retries.
+#[allow(clippy::large_enum_variant, reason = "nearly every result is the large one")]
 enum DeliveryResult {
     Stored(WriteOutcome),
     /// The shard is sealed; the rows belong to the next epoch.
