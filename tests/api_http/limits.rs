@@ -149,8 +149,8 @@ async fn full_heads_take_the_series_that_move_to_a_new_epoch() {
     let settings =
         [("flush.check_interval", "100ms"), ("head.max_memory_bytes", "64MiB"), ("small_tenant_series", "0")];
     let node = TestNode::start_with(dir.path(), &settings, &[]).await;
-    let write = async |name: &str, t| node.write(vec![metric(name, &[(t, 1.0)])]).await.status;
-    assert_eq!(write("known", t).await, STORED);
+    let write = async |name: &str, t| node.write(vec![metric(name, &[(t, 1.0)])]).await;
+    assert_eq!(write("known", t).await.status, STORED);
     // A file in place of the table keeps the heads from being flushed.
     let tables = dir.path().join("data/bucket/tables");
     std::fs::create_dir_all(&tables).unwrap();
@@ -161,7 +161,8 @@ async fn full_heads_take_the_series_that_move_to_a_new_epoch() {
     assert_eq!(node.post_form("admin/cluster/reshard?shards=2", &[]).await.status, 204);
     for step in 1..=20 {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        assert_eq!([write("known", t + step).await, write("new", t + step).await], [STORED, 503]);
+        let (known, new) = (write("known", t + step).await, write("new", t + step).await);
+        assert_eq!([known.status, new.status], [STORED, 503], "{}", known.body);
     }
     node.stop().await;
 }

@@ -364,7 +364,7 @@ impl Ingest {
 
     /// Keeps room in case all series of `batch` are new. `None` means that new ones are refused.
     pub(super) fn room_for_series(&self, batch: &Batch) -> Option<Reservation> {
-        let bytes = batch.series.len() * NEW_SERIES_BYTES;
+        let bytes = batch.series.len() * NEW_SERIES_BYTES + batch.labels.len();
         // A flood fills small heads between two regular observations, and no flush frees series that are written.
         if self.gate.may_overshoot(bytes) {
             self.observe();
