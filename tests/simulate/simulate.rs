@@ -239,7 +239,7 @@ fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: 
 #[test]
 #[ignore = "make simulations"]
 fn an_ack_before_the_sync_is_detected() {
-    let verdicts = run_seeds(&Vec::from_iter((1..=10).map(|seed| (seed, SECONDS))), "ack-before-sync");
+    let verdicts = run_seeds(&Vec::from_iter((1..=30).map(|seed| (seed, SECONDS))), "ack-before-sync");
     let is_loss =
         |text: &String| text.starts_with("catalog_and_heads_cover_once") || text.starts_with("reads_see_acks");
     let detections = verdicts.iter().filter(|verdict| verdict.violations.iter().any(is_loss)).count();
