@@ -166,8 +166,10 @@ async fn grafana_panels_show_the_truth_over_all_of_history() {
     }
     // No rollup has the sum of native histograms, so it comes from estimates.
     let query = "histogram_avg(sum_over_time(native[2h]))";
-    let estimated = graph(&node, SHORT, query, [border - DAY, border - DAY, HOUR], &[]).await;
-    assert_eq!((points(&estimated), hourly_until(&estimated)), (vec![(border - DAY, 1.5)], Some(border - DAY)));
+    // A restart of the counters within the range would rightly add a warning.
+    let at = border - DAY - if (border - DAY) % (31 * HOUR) < 4 * HOUR { 5 * HOUR } else { 0 };
+    let estimated = graph(&node, SHORT, query, [at, at, HOUR], &[]).await;
+    assert_eq!((points(&estimated), hourly_until(&estimated)), (vec![(at, 1.5)], Some(at)));
     node.stop().await;
 }
 
