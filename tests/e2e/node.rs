@@ -244,10 +244,15 @@ async fn a_node_survives_more_connections_than_its_file_limit_allows() {
     for _ in 0..700 {
         connections.push(tokio::net::TcpStream::connect(&address).await.unwrap());
     }
-    // Excess connections get a 503 at once. If the node served the last connection instead, the read would time out.
-    let mut message = String::new();
-    let last = connections.last_mut().unwrap();
-    tokio::time::timeout(Duration::from_secs(20), last.read_to_string(&mut message)).await.unwrap().unwrap();
+    // Excess connections get a 503 at once. A single one may get the place of an earlier client that has just left.
+    let answers = connections.iter_mut().rev().take(20).map(|connection| {
+        Box::pin(async move {
+            let mut message = String::new();
+            connection.read_to_string(&mut message).await.map(|_| message)
+        })
+    });
+    let first = tokio::time::timeout(Duration::from_secs(20), futures::future::select_all(answers));
+    let message = first.await.unwrap().0.unwrap();
     assert!(message.starts_with("HTTP/1.1 503") && message.contains("Retry-After"), "{message}");
     assert_eq!(send(&node.api, encode(&row(t + 1000))).await.unwrap().0, 204);
     drop(connections);
