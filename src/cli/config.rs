@@ -27,7 +27,7 @@ use crate::{operator, yaml};
 
 const MAX_OBJECT_BYTES: usize = 64 << 20;
 const FLAGS_DECIDE: &str = "with --config.file, a node accepts pushed samples only with \
-    --web.enable-remote-write-receiver. One that began with 0.3.0 or earlier starts only with that flag or with \
+    --web.enable-remote-write-receiver. A node of 0.3.0 or earlier starts only with that flag or with \
     --no-web.enable-remote-write-receiver. To check your flags too, run `metrolith config check -- FLAGS`";
 
 #[derive(Debug, clap::Args)]

@@ -1,6 +1,6 @@
 //! Follows a bucket that moves out of a data directory, and moves that of a cluster which grew in an earlier release.
 //!
-//! *Invariants:* such a bucket moves only once every node can follow it. One that cannot move is a finding, and stops
+//! *Invariants:* such a bucket moves only once every node can follow it. A stuck bucket is a finding, and stops
 //! nothing.
 //!
 //! *Not here:* the move when a second node joins (`meta::admission`), a move that a stopped node missed (`bucket`).

@@ -1,7 +1,7 @@
 //! Keeps the bucket of a cluster with several nodes out of their data directories, so that it is lost with none.
 //!
 //! *Invariants:*
-//! - The directory moves before meta records its new URL. Whoever finds the link that it left completes the move.
+//! - The directory moves before meta records its new URL. A node that finds the link completes the move.
 //! - It moves only if all nodes run on one machine. Other machines would not see the new directory.
 //!
 //! *Not here:* moving the directory (`store::relocation`), following it (`node::bucket_location`).

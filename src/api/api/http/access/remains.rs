@@ -1,6 +1,6 @@
 //! Tells which callers a file still has when it is invalid, perhaps not even YAML.
 //!
-//! *Invariants:* it is only used to revoke. What stands in a comment is gone.
+//! *Invariants:* it is only used to revoke. A caller that is commented out counts as removed.
 //!
 //! *Not here:* reading a valid file (`file`).
 
