@@ -54,6 +54,12 @@ pub(crate) const IGNORED: &[(Place, &str, &str)] = &[
         "it only paces the sending, and samples wait for sending.max_backlog",
     ),
     (
+        File,
+        "remote_write.queue_config.max_retries",
+        "Prometheus never read it, and samples are retried until they expire",
+    ),
+    (File, "remote_write.failed_request_logging", "it only logs"),
+    (
         Overrides,
         "ingestion_tenant_shard_size ingestion_partitions_tenant_shard_size store_gateway_tenant_shard_size \
          ruler_tenant_shard_size compactor_tenant_shard_size compactor_split_and_merge_shards compactor_split_groups",
@@ -65,7 +71,7 @@ pub(crate) const IGNORED: &[(Place, &str, &str)] = &[
          split_instant_queries_by_interval max_cache_freshness results_cache_ttl cache_unaligned_requests",
         "Metrolith divides and caches queries without changing their results",
     ),
-    (RuleGroup, "partial_response_strategy", "a rule waits for all shards of its tenants"),
+    (RuleGroup, "partial_response_strategy params.denyPartialResponse", "a rule waits for all shards of its tenants"),
     (RuleGroup, "concurrency", OWN_ORDER),
     (RuleGroup, "params.nocache", "rules read no cached results"),
     (RuleGroup, "debug", ONLY_LOGS),
@@ -123,6 +129,7 @@ pub(crate) const IGNORED: &[(Place, &str, &str)] = &[
     (Feature, "auto-gomaxprocs auto-gomemlimit", NO_GO),
     (Feature, "concurrent-rule-eval", OWN_ORDER),
     (Feature, "old-ui", OWN_UI),
+    (Feature, "query-cost", "it only reports estimates, and its limits are keys of their own"),
     (Feature, "zstd-scrape openmetrics2", "targets send the same samples in the older encodings"),
 ];
 

@@ -83,6 +83,7 @@ const FEATURES_ALWAYS_ON: [&str; 10] = [
 const FEATURES_READ: &[(&str, Meaning)] = &[
     ("agent", Refused(NO_AGENT)),
     ("otlp-native-delta-ingestion", Refused(NO_DELTAS)),
+    ("st-synthesis", Refused("Metrolith does not rewrite scraped values: remove it")),
     ("remote-write-receiver", Switch("enable_push_api", true)),
     ("otlp-write-receiver", Switch("enable_otlp_api", true)),
     ("st-storage", Switch("scrape_start_timestamps", true)),

@@ -74,6 +74,7 @@ with_http_config! {
         pub sigv4: Option<SigV4>,
         /// Has no effect.
         round_robin_dns: bool,
+        failed_request_logging: bool,
     }
 }
 
@@ -95,6 +96,7 @@ with_defaults! {
         // These have no effect.
         capacity: u64,
         min_shards: u64,
+        max_retries: u64,
     }
 }
 
