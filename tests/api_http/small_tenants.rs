@@ -1,5 +1,6 @@
 //! Tenants gain and lose shards with their series, without losing a sample.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ async fn wait_for_epoch(node: &TestNode, epoch: u64) {
     tokio::time::timeout(Duration::from_secs(120), moved).await.unwrap();
 }
 
-/// Checks that each series has two samples, in heads and in blocks. Returns the blocks that `epoch` has of each tenant.
+/// Checks that each series has two samples, in heads and in blocks. Returns how many shards of `epoch` each tenant used.
 async fn blocks(node: &TestNode, dir: &Path, tenants: &[(&str, usize)], (epoch, t): (u64, i64)) -> Vec<usize> {
     for _ in 0..2 {
         for (tenant, size) in tenants {
@@ -36,29 +37,52 @@ async fn blocks(node: &TestNode, dir: &Path, tenants: &[(&str, usize)], (epoch, 
         }
         node.flush().await;
     }
-    Vec::from_iter(tenants.iter().map(|(tenant, _)| {
-        let dates = std::fs::read_dir(dir.join("data/bucket/tables").join(tenant).join("resolution=raw/kind=series"));
-        let files = dates.unwrap().flat_map(|date| std::fs::read_dir(date.unwrap().path()).unwrap());
-        files
-            .filter(|file| file.as_ref().unwrap().file_name().to_string_lossy().starts_with(&format!("{epoch}-")))
-            .count()
-    }))
+    tenants.iter().map(|(tenant, _)| flushed_shards(dir, tenant, epoch)).collect()
+}
+
+fn flushed_shards(dir: &Path, tenant: &str, epoch: u64) -> usize {
+    let dates = std::fs::read_dir(dir.join("data/bucket/tables").join(tenant).join("resolution=raw/kind=series"));
+    let files = dates.unwrap().flat_map(|date| std::fs::read_dir(date.unwrap().path()).unwrap());
+    let names = Vec::from_iter(files.map(|file| file.unwrap().file_name().into_string().unwrap()));
+    let shards = names.iter().filter_map(|name| name.strip_prefix(&format!("{epoch}-"))?.split('-').next());
+    BTreeSet::from_iter(shards).len()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tenant_gains_the_shards_that_its_series_need() {
-    for (size, expected) in [(700, [1, 3]), (2000, [12, 12])] {
-        let (dir, tenants) = (tempfile::tempdir().unwrap(), [("small", 400), ("growing", size)]);
+async fn a_tenant_gains_shards_without_an_epoch() {
+    for (size, expected) in [(700, 3), (2000, 12)] {
+        let (dir, mut tenants) = (tempfile::tempdir().unwrap(), [("small", 400), ("growing", size)]);
         let (node, t) = (TestNode::start_with(dir.path(), &SETTINGS, &[]).await, now_ms());
-        write(&node, &tenants[1..], t).await;
-        wait_for_epoch(&node, 2).await;
-        write(&node, &tenants[..1], t).await;
-        write(&node, &tenants, t + 1).await;
+        write(&node, &tenants, t).await;
+        node.flush().await;
+        while flushed_shards(dir.path(), "growing", 1) < expected {
+            assert!(tenants[1].1 < size + 700, "the tenant gains no shards");
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            let new =
+                (tenants[1].1..).take(20).map(|n| series(&[("__name__", "m"), ("n", &n.to_string())], &[(t, 1.0)]));
+            assert_eq!(node.write_as("growing", new.collect()).await.status, 204);
+            tenants[1].1 += 20;
+            node.flush().await;
+        }
         node.stop().await;
         let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
-        assert_eq!(blocks(&node, dir.path(), &tenants, (2, t + 1)).await, expected);
+        write(&node, &tenants, t + 1).await;
+        assert_eq!(blocks(&node, dir.path(), &tenants, (1, t + 1)).await, [1, expected]);
+        wait_for_epoch(&node, 1).await;
         node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_histogram_lies_in_one_shard() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms());
+    let node = TestNode::start_with(dir.path(), &[SETTINGS[0], ("small_tenant_series", "0")], &[]).await;
+    let bucket = |le: u32| series(&[("__name__", "h_bucket"), ("le", &le.to_string())], &[(t, 1.0)]);
+    let totals = ["h_sum", "h_count"].map(|name| series(&[("__name__", name)], &[(t, 1.0)]));
+    assert_eq!(node.write((0..40).map(bucket).chain(totals).collect()).await.status, 204);
+    node.flush().await;
+    assert_eq!(flushed_shards(dir.path(), "anonymous", 1), 1);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -136,21 +136,15 @@ impl ClusterAdmin<'_> {
     #[metrolith_macros::boxed]
     pub async fn set_spread(&self, state: &State, spread: Option<BTreeSet<TenantId>>) -> Result<(), Error> {
         let widths = spread.map(|tenants| tenants.into_iter().map(|tenant| (tenant, u32::MAX)).collect_tree());
-        self.set_widths(state, widths, false).await
+        self.set_widths(state, widths).await
     }
 
-    /// Like [`Self::set_spread`], with widths. An urgent epoch begins while nodes are away, with all its replicas.
+    /// Like [`Self::set_spread`], with widths.
     #[metrolith_macros::boxed]
     #[doc(hidden)]
-    pub async fn set_widths(&self, state: &State, widths: Widths, is_urgent: bool) -> Result<(), Error> {
-        let mut reachable = self.meta.reachable_nodes().await;
-        reachable.retain(|id| state.stateful_nodes().any(|node| node.id == *id && node.status == NodeStatus::Active));
-        let replicas = copies::desired(state.replication);
-        if !(is_urgent && 2 * reachable.len() > replicas) {
-            self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
-        }
-        let is_available = |node| !is_urgent || reachable.len() < replicas || reachable.contains(&node);
-        self.begin_epoch(state, (state.shard_map.shards, widths), &is_available).await
+    pub async fn set_widths(&self, state: &State, widths: Widths) -> Result<(), Error> {
+        self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
+        self.begin_epoch(state, (state.shard_map.shards, widths), &|_| true).await
     }
 
     /// Fails if one of the nodes responds. The operator may have decided from a status that is no longer true.

@@ -5,8 +5,13 @@
 //!          29 init with all tenants at home (level 14), 30 reshard with widths (level 14),
 //!          31 set the restrictions of the web configuration (level 15),
 //!          32 set the founders (level 15),
-//!          33 set the end of a tenant's drill (level 15)
+//!          33 set the end of a tenant's drill (level 15),
+//!          34 split a shard for a tenant (level 15)
 //! ```
+//!
+//! *Invariants:* a node proposes one only once all nodes have its level.
+//!
+//! *Not here:* their effects (`state`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +22,7 @@ use super::codec::{FieldWriter, MetaDecodeError};
 use super::command::{VERSION, decode_epoch, decode_init, encode_epoch, encode_init, open};
 use super::editor::to_error;
 use super::shard_map::Widths;
+use super::split::Split;
 use super::{Client, Command, Init, MetaReply, Placement, State, Table, protocol};
 use crate::error::Error;
 use crate::model::cold::CollectTree;
@@ -47,6 +53,11 @@ pub enum Amendment {
     SetRestrictions(Bytes),
     /// Begins the founding of a cluster, or ends it with 0. Only in a cluster that began at level 15 or later.
     SetFounders(u32),
+    Split {
+        epoch: Epoch,
+        tenant: TenantId,
+        split: Arc<Split>,
+    },
 }
 
 /// The entry that starts an epoch, in the oldest format that can hold its widths.
@@ -67,6 +78,9 @@ impl Amendment {
             Self::SetFounders(nodes) => w.number(VERSION).number(32).number(u64::from(*nodes)),
             Self::SetTenantDrillEnd(tenant, end_ms) => {
                 w.number(VERSION).number(33).text(tenant.as_str()).signed(*end_ms)
+            }
+            Self::Split { epoch, tenant, split } => {
+                w.number(VERSION).number(34).number(epoch.0).text(tenant.as_str()).split(split)
             }
             Self::ForgetTable(tenant) => w.number(VERSION).number(28).text(tenant.as_str()),
             Self::SetRestrictions(encoded) => w.number(VERSION).number(31).bytes(encoded),
@@ -100,6 +114,7 @@ impl Amendment {
             31 => Self::SetRestrictions(r.bytes()?),
             32 => Self::SetFounders(r.number32()?),
             33 => Self::SetTenantDrillEnd(r.tenant()?, r.signed()?),
+            34 => Self::Split { epoch: Epoch(r.number()?), tenant: r.tenant()?, split: r.split()? },
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end().map(|()| amendment)
@@ -111,6 +126,7 @@ impl Amendment {
             Self::Reshard { epoch, shards, widths } => {
                 return state.reshard_with_widths(epoch, shards, widths).unwrap_or_else(MetaReply::Refused);
             }
+            Self::Split { epoch, tenant, split } => state.add_split(epoch, tenant, split),
             Self::SetRestrictions(encoded) => state.restrictions = encoded,
             Self::SetDrillEnd(end_ms) => state.set_drill_end(end_ms),
             Self::SetFounders(nodes) => state.set_founders(nodes),

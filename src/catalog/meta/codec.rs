@@ -6,8 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use std::sync::Arc;
+
 use bytes::{Buf, Bytes};
 
+use super::split::Split;
+use crate::codec::ByteReader;
 use crate::codec::{VarintError, put_varint, read_varint, unzigzag, zigzag};
 use crate::config::LimitValues;
 use crate::model::TenantId;
@@ -39,6 +43,11 @@ pub enum MetaDecodeError {
 pub struct FieldWriter(pub Vec<u8>);
 
 impl FieldWriter {
+    pub(super) fn split(&mut self, split: &Split) -> &mut Self {
+        split.encode(&mut self.0);
+        self
+    }
+
     pub(super) fn tenants(&mut self, tenants: &BTreeSet<TenantId>) -> &mut Self {
         self.number(tenants.len() as u64);
         tenants.iter().fold(self, |w, tenant| w.text(tenant.as_str()))
@@ -88,6 +97,13 @@ impl FieldWriter {
 pub struct FieldReader(pub Bytes);
 
 impl FieldReader {
+    pub(super) fn split(&mut self) -> Result<Arc<Split>, MetaDecodeError> {
+        let mut r = ByteReader::new(&self.0);
+        let split = Split::decode(&mut r).map_err(|_| MetaDecodeError::Truncated)?;
+        self.0 = self.0.slice(self.0.len() - r.rest().len()..);
+        Ok(Arc::new(split))
+    }
+
     pub(super) fn tenants(&mut self) -> Result<BTreeSet<TenantId>, MetaDecodeError> {
         (0..self.count()?).map(|_| self.tenant()).collect_tree()
     }

@@ -71,6 +71,8 @@ pub mod roles;
 pub mod shard_map;
 mod snapshot;
 #[doc(hidden)]
+pub mod split;
+#[doc(hidden)]
 pub mod state;
 #[doc(hidden)]
 pub mod sweep;

@@ -222,6 +222,10 @@ pub const PAIRS_BY_SENDER: u32 = 15;
 #[doc(hidden)]
 pub const RULES_AFTER_MOVES: u32 = 15;
 
+/// New epochs go by shard keys, and a tenant gains shards by splits.
+#[doc(hidden)]
+pub const SPLITS: u32 = 15;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

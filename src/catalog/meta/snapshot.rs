@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! snapshot      "MTLM" | version | applied | cluster? | topology | applications | tables | crc32 (4, LE)
-//! v8 topology   as v7 | restrictions of the web configuration
+//! v8 topology   as v7 | restrictions of the web configuration | first epoch by key? | (epoch | tenant | split)...
 //! v7 topology   as v6 | widths by epoch
 //! v6 topology   as v5 | limits by tenant
 //! v5 topology   as v3 | recorded time as in v4? | spread tenants by epoch
@@ -19,7 +19,7 @@
 //! - `?` marks an optional field.
 //!
 //! *Invariants:* every version stays readable. The encoder writes the lowest version from 3 upwards that can hold the
-//! state. The state gets a recorded time (v4), spread tenants (v5), limits (v6), widths (v7) or restrictions (v8) only
+//! state. The state gets a recorded time (v4), spread tenants (v5), limits (v6), widths (v7) or the fields of v8 only
 //! once every node supports them, so every node can read the snapshot. A corrupt snapshot is rejected entirely.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
@@ -50,7 +50,9 @@ const VERSION_WITH_RESTRICTIONS: u64 = 8;
 pub(super) fn encode(state: &State) -> Vec<u8> {
     let mut w = FieldWriter(MAGIC.to_vec());
     let version = match (state.spread.is_empty(), state.time) {
-        _ if !state.restrictions.is_empty() => VERSION_WITH_RESTRICTIONS,
+        _ if !state.restrictions.is_empty() || state.first_epoch_by_key.is_some() || !state.splits.is_empty() => {
+            VERSION_WITH_RESTRICTIONS
+        }
         _ if !state.widths.is_empty() => VERSION_WITH_WIDTHS,
         _ if !state.limits.is_empty() => VERSION_WITH_LIMITS,
         (false, _) => VERSION_WITH_SPREAD,
@@ -89,6 +91,7 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     encode_limits_and_widths(&mut w, state, version);
     if version >= VERSION_WITH_RESTRICTIONS {
         w.bytes(&state.restrictions);
+        encode_splits(&mut w, state);
     }
     w.number(state.applications.len() as u64);
     for (app, sequence) in &state.applications {
@@ -141,6 +144,15 @@ fn encode_limits_and_widths(w: &mut FieldWriter, state: &State, version: u64) {
     }
 }
 
+fn encode_splits(w: &mut FieldWriter, state: &State) {
+    let tenants = || state.splits.iter().flat_map(|(epoch, tenants)| tenants.iter().map(move |it| (epoch, it)));
+    w.optional(state.first_epoch_by_key.map(|epoch| epoch.0));
+    w.number(tenants().map(|(_, (_, splits))| splits.len() as u64).sum());
+    for (epoch, (tenant, splits)) in tenants() {
+        splits.iter().for_each(|split| _ = w.number(epoch.0).text(tenant.as_str()).split(split));
+    }
+}
+
 pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     let body_len = bytes.len().checked_sub(4).ok_or(MetaDecodeError::Truncated)?;
     let crc = bytes.split_off(body_len);
@@ -175,6 +187,10 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     if version >= VERSION_WITH_RESTRICTIONS {
         // A slice would keep the whole snapshot in memory.
         state.restrictions = Bytes::copy_from_slice(&r.bytes()?);
+        state.first_epoch_by_key = r.optional()?.map(Epoch);
+        for _ in 0..r.count()? {
+            state.add_split(Epoch(r.number()?), r.tenant()?, r.split()?);
+        }
     }
     for _ in 0..r.count()? {
         state.applications.insert(r.text()?, r.number()?);

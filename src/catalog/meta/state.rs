@@ -36,6 +36,7 @@ use super::command::{Command, Commit, Init, TableCommit};
 use super::recorded_time::RecordedTime;
 use super::reply::{Committed, MetaReply, Refusal};
 use super::shard_map::ShardMap;
+use super::split::Splits;
 use crate::config::{ApiLimits, LimitValues};
 use crate::model::cold::CollectTree;
 use crate::model::{Epoch, NodeId, TenantId};
@@ -88,6 +89,12 @@ pub struct State {
     /// Of each live epoch that has any, the tenants that use several shards, but not all.
     #[doc(hidden)]
     pub widths: BTreeMap<Epoch, Arc<BTreeMap<TenantId, u32>>>,
+    /// The splits of the live epochs, by tenant.
+    #[doc(hidden)]
+    pub splits: Arc<BTreeMap<Epoch, BTreeMap<TenantId, Splits>>>,
+    /// The first epoch that assigns series by their shard keys.
+    #[doc(hidden)]
+    pub first_epoch_by_key: Option<Epoch>,
     /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster that was created before
     /// placements existed, until its node registers its replicas.
     pub groups: BTreeMap<GroupId, Placement>,

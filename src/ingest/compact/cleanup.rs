@@ -31,7 +31,7 @@ use super::expiry::rollups_to_mark;
 use super::input::{InputBlock, hides_anything};
 use super::job::{Accepts, Job, Stage, Work};
 use super::output::{OutputSpec, removes};
-use super::parts::{ALL_HASHES, may_hold};
+use super::parts::{ALL_KEYS, may_hold};
 use super::plan::{period_length, period_start};
 use super::rollup_plan::{RollupUnit, lacks_key_samples, needs_raw};
 use super::scheduler::Turn;
@@ -194,10 +194,10 @@ impl Compactor {
             let rollups = batch.iter().filter(|block| block.is_rollup());
             let units = rollups.map(|rollup| RollupUnit::at(table, rollup.tags.range.start).range());
             let times = batch.iter().map(|block| times_of(block)).chain(units).reduce(hull)?;
-            let whole = Scope { times, hashes: ALL_HASHES };
+            let whole = Scope { times, keys: ALL_KEYS };
             for part in self.division().divide(whole.blocks(table)) {
-                let blocks: Vec<_> = batch.iter().filter(|block| may_hold(block, &part.hashes)).cloned().collect();
-                let scope = Scope { times, hashes: part.hashes };
+                let blocks: Vec<_> = batch.iter().filter(|block| may_hold(block, &part.keys)).cloned().collect();
+                let scope = Scope { times, keys: part.keys };
                 if !blocks.is_empty() && accepts(&scope) {
                     return Some(Job { scope, work: Work::Rewrite(blocks, reason.clone()) });
                 }

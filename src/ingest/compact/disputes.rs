@@ -16,7 +16,7 @@ use futures::FutureExt;
 use super::commit::Claim;
 use super::compactor::PlanningView;
 use super::output::removes;
-use super::parts::ALL_HASHES;
+use super::parts::ALL_KEYS;
 use super::rollup_plan::RollupUnit;
 use super::scope::{JobLease, Scope};
 use super::{CompactError, Compactor};
@@ -79,7 +79,7 @@ impl Compactor {
         let PlanningView { table, sequence } = self.view(tenant).await?.ok_or(CompactError::Superseded)?;
         let mut unit = RollupUnit::at(&table, hours[0].start).with_stale(hours.iter().copied());
         unit.prefers_raw = true;
-        let job = JobLease { scope: Scope { times: unit.range(), hashes: ALL_HASHES }, sequence };
+        let job = JobLease { scope: Scope { times: unit.range(), keys: ALL_KEYS }, sequence };
         let lease = self.leases.acquire(&job.name(tenant)).await.map_err(CompactError::Meta)?;
         let lease = Arc::new(lease.ok_or(CompactError::Superseded)?);
         let table = Arc::new(table.with_blocks(job.scope.blocks(&table)));

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::job::Stage;
-use super::parts::{Division, Part};
+use super::parts::{ALL_KEYS, Division, Part, crosses, overlap};
 use super::plan::{CompactionJob, PartJob, limit_inputs, period_length};
 use super::{CompactError, Compactor};
 use crate::meta::TenantMap;
@@ -33,7 +33,7 @@ const MIN_AGE_MS: i64 = 5 * 60_000;
 /// The jobs among raw `blocks`: one for each part of a window that has a flush of each of its shards. Newest first.
 pub(super) fn flush_jobs<'a>(
     blocks: impl Iterator<Item = &'a Arc<Block>>,
-    map: TenantMap,
+    map: &TenantMap,
     division: Division,
     ended_by_ms: i64,
 ) -> Vec<PartJob> {
@@ -44,15 +44,27 @@ pub(super) fn flush_jobs<'a>(
     let mut jobs = Vec::new();
     for (start, blocks) in windows.into_iter().rev().filter(|(start, _)| start.saturating_add(WINDOW_MS) <= ended_by_ms)
     {
-        for Part { hashes, mut blocks, wanted_cut } in division.divide(blocks) {
+        for Part { keys, mut blocks, wanted_cut } in division.divide(blocks) {
             blocks.retain(|block| block.tags.epoch == Some(map.map.epoch));
             let flushed: BTreeSet<u32> = blocks.iter().filter_map(|block| Some(block.tags.shard?.0)).collect_tree();
-            let shards = map.shard_of(*hashes.start()).0..=map.shard_of(*hashes.end()).0;
-            let mut shards = shards.filter(|shard| map.uses(ShardId(*shard)));
+            // The flush of a shard that has split has keys of several parts, and is cut first.
+            let has_split = |shard: ShardId| map.splits.of_shard(shard).next().is_some();
+            let is_in_part = |shard: &ShardId| {
+                let own = map.keys_of(*shard).map(|own| own.start().position()..=own.end().position());
+                own.is_some_and(|own| overlap(&own, &keys)) && (keys == ALL_KEYS || !has_split(*shard))
+            };
+            let is_complete = map.map.ids().filter(is_in_part).all(|shard| flushed.contains(&shard.0));
             let is_large = blocks.iter().map(|block| block.tags.samples).sum::<u64>() >= Block::MIN_EAGER_SAMPLES;
-            if wanted_cut.is_none() && flushed.len() > 1 && is_large && shards.all(|shard| flushed.contains(&shard)) {
+            let is_due = match wanted_cut {
+                None => flushed.len() + usize::from(blocks.iter().any(|block| block.tags.shard.is_none())) > 1,
+                Some(cut) => {
+                    blocks.retain(|block| crosses(block, cut));
+                    !blocks.is_empty() && blocks.iter().all(|block| block.tags.shard.is_none_or(has_split))
+                }
+            };
+            if is_due && is_large && is_complete {
                 let job = CompactionJob { start, length: WINDOW_MS, blocks: limit_inputs(blocks, division) };
-                jobs.push(PartJob { job, hashes, cut: None });
+                jobs.push(PartJob { job, keys, cut: wanted_cut });
             }
         }
     }

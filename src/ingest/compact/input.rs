@@ -17,7 +17,7 @@ use super::CompactError;
 use crate::block::{self, ExemplarScan, HourSelection, OpenBlock, PackedHours, PackedSeries, SeriesRow};
 use crate::error::{Error, Kind};
 use crate::model::hours::{Aggregates, Summary};
-use crate::model::{BlockName, Columns, Exemplar, Labels, SampleSelection, TimeRange};
+use crate::model::{BlockName, Columns, Exemplar, Labels, SampleSelection, ShardKey, TimeRange};
 
 /// Series per batch. Fewer would fetch the same pages again and again; the most are a row group.
 const MIN_BATCH_LEN: usize = 32;
@@ -55,8 +55,8 @@ pub(super) async fn hides_anything(inputs: &[InputBlock]) -> Result<bool, Compac
 #[derive(Clone)]
 pub(super) struct MergeScope {
     pub range: TimeRange,
-    /// Series hashes.
-    pub hashes: RangeInclusive<u64>,
+    /// Positions of shard keys.
+    pub keys: RangeInclusive<u64>,
     /// For each input: the size of a batch, and of the series that are decoded at a time.
     pub input_bytes: usize,
 }
@@ -64,7 +64,7 @@ pub(super) struct MergeScope {
 impl MergeScope {
     /// Everything, for a job with a `budget` of bytes and this many `inputs`.
     pub(super) fn all(budget: usize, inputs: usize) -> Self {
-        Self { range: TimeRange::all(), hashes: 0..=u64::MAX, input_bytes: budget / 6 / inputs.max(1) }
+        Self { range: TimeRange::all(), keys: 0..=u64::MAX, input_bytes: budget / 6 / inputs.max(1) }
     }
 }
 
@@ -193,9 +193,10 @@ impl InputCursor {
 
     /// Returns the next series before the id `end`, and their size. Refuses a batch that is too large and can shrink.
     async fn fetch_until(&self, end: usize) -> block::Result<(Vec<FetchedSeries>, usize)> {
-        let (reader, MergeScope { range, hashes, input_bytes }) = (&self.input.reader, &self.scope);
+        let (reader, MergeScope { range, keys, input_bytes }) = (&self.input.reader, &self.scope);
         let mut rows = reader.rows_at(&Vec::from_iter(self.next_id as u32..end as u32)).await?;
-        rows.retain(|row| hashes.contains(&row.hash) && row.span.overlaps(range));
+        let has_key = |row: &SeriesRow| keys.contains(&ShardKey::of(row.hash, row.labels.canonical()).position());
+        rows.retain(|row| (*keys == (0..=u64::MAX) || has_key(row)) && row.span.overlaps(range));
         let total = AtomicUsize::new(0);
         let admit = |bytes: usize| -> block::Result<()> {
             if total.fetch_add(bytes, Ordering::Relaxed) + bytes > *input_bytes && self.batch_len > MIN_BATCH_LEN {
@@ -229,11 +230,12 @@ mod tests {
         };
         for (input_bytes, held) in [(0, 1..=MIN_BATCH_LEN), (60_000, MIN_BATCH_LEN + 1..=200), (1 << 20, 201..=600)] {
             let input = block_of("a", 1, (0..600).map(series).collect()).await;
-            let scope = MergeScope { range: TimeRange::all(), hashes: 0..=u64::MAX / 2, input_bytes };
+            let scope = MergeScope { range: TimeRange::all(), keys: 0..=u64::MAX / 2, input_bytes };
             let all: Vec<_> = input.reader.series(&[], scope.range).collect();
             let mut cursors = InputCursor::open_all(vec![input.into()], &scope).await.unwrap();
             let mut most_held = 0;
-            for (i, (labels, hash)) in all.iter().enumerate().filter(|(_, (_, hash))| scope.hashes.contains(hash)) {
+            for (i, (labels, hash)) in all.iter().enumerate().filter(|(_, (_, hash))| (0..=u64::MAX / 2).contains(hash))
+            {
                 most_held = cursors[0].fetched.len().max(most_held);
                 assert_eq!(cursors[0].peek(), Some((labels, *hash)));
                 let part = InputCursor::take(&mut cursors, 0).await.unwrap();

@@ -60,9 +60,9 @@ pub(super) struct Job {
 }
 
 impl Job {
-    fn of_part(PartJob { job, hashes, cut }: PartJob) -> Self {
+    fn of_part(PartJob { job, keys, cut }: PartJob) -> Self {
         Self {
-            scope: Scope::of_part(job.range(), hashes, &job.blocks),
+            scope: Scope::of_part(job.range(), keys, &job.blocks),
             work: match cut {
                 Some(cut) => Work::Split(job.blocks, cut),
                 None => Work::Merge(job),
@@ -74,7 +74,7 @@ impl Job {
 pub(super) enum Work {
     Expire(Expiry),
     Merge(CompactionJob),
-    /// Splits each block in two, the second from this hash on.
+    /// Splits each block in two, the second from this position on.
     Split(Vec<Arc<Block>>, u64),
     RollUp(RollupJob),
     Rewrite(Vec<Arc<Block>>, Reason),
@@ -93,13 +93,18 @@ impl Compactor {
                 let state = self.views.current();
                 let jobs = flush_jobs(
                     blocks,
-                    state.tenant_map(state.shard_map, table.tenant()),
+                    &state.tenant_map(state.shard_map, table.tenant()),
                     self.division(),
                     *ended_by_ms,
                 );
                 jobs.into_iter().map(Job::of_part).find(|job| accepts(&job.scope))
             }
-            Stage::Merge(ready) => self.merges(table, ready).into_iter().find(|job| accepts(&job.scope)),
+            Stage::Merge(ready) => {
+                // A node of an earlier release would cut the halves again, by hashes.
+                let may_cut = self.views.current().protocol_level() >= protocol::SPLITS;
+                let is_allowed = |job: &Job| may_cut || !matches!(job.work, Work::Split(..));
+                self.merges(table, ready).into_iter().find(|job| is_allowed(job) && accepts(&job.scope))
+            }
             Stage::RollUp(ready, size) => self.find_rollup(table, ready, *size, accepts),
             Stage::Rewrite(reason) => self.find_rewrite(table, reason, accepts),
         }
@@ -194,7 +199,7 @@ impl Compactor {
     pub(super) fn output_of(&self, claim: &Claim) -> Output {
         let mut output = self.output(&claim.view);
         // The parts of a period may have the same sequence number, so each numbers its blocks from another start.
-        output.blocks = ((claim.scope.hashes.start() >> 48) << 16) as usize;
+        output.blocks = ((claim.scope.keys.start() >> 48) << 16) as usize;
         output
     }
 
@@ -233,7 +238,7 @@ impl Compactor {
             for half in [0..=cut - 1, cut..=u64::MAX] {
                 let inputs = self.open(std::slice::from_ref(block)).await?;
                 let spec = OutputSpec { tags: rewritten_tags(&claim.view, block), length: period_length(block) };
-                output.hashes = half;
+                output.keys = half;
                 output = write_raw(output, inputs, spec).await?;
             }
         }

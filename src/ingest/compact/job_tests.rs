@@ -1,28 +1,33 @@
 //! Tests of the planning that lets jobs run side by side: parts and scopes.
+//!
+//! *Invariants:* blocks are catalog entries without files.
+//!
+//! *Not here:* running jobs (`tests/api_http`).
 
 use std::collections::BTreeSet;
 
 use super::flushes::flush_jobs;
-use super::parts::{ALL_HASHES, Division};
+use super::parts::{ALL_KEYS, Division};
 use super::plan::{Eligibility, jobs, part_jobs};
 use super::rollup_plan::{MergeSize, merge_jobs};
 use super::scope::{JobLease, Scope};
 use super::tests::{compacted_days, flushed_file, table};
-use crate::meta::ShardMap;
+use crate::meta::{ShardMap, TenantMap};
 use crate::model::time::{DAY_MS, WINDOW_MS};
 use crate::model::{BlockName, Epoch, ShardId, TenantId, TimeRange};
-use crate::store::catalog::{AddFile, Block};
+use crate::store::catalog::{AddFile, Block, FileStats};
 use crate::store::layout::{DataFile, HOURLY};
 
 const QUARTER: u64 = 1 << 62;
 
-/// Gives a block 100 series in each of the quarters `first..=last` of all hashes.
+/// Gives a block 100 series in each of the quarters `first..=last` of all keys and hashes.
 fn in_quarters(mut add: AddFile, first: u64, last: u64) -> AddFile {
     let hashes = || (first..=last).flat_map(|n| [n * QUARTER, n * QUARTER + (QUARTER - 1)]).map(|hash| hash as i64);
     add.file.block = BlockName(format!("{}-{first}", add.file.block).into());
     add.stats.rows = 100 * (last - first + 1);
     add.stats.min.insert("series_hash".into(), hashes().min().unwrap().into());
     add.stats.max.insert("series_hash".into(), hashes().max().unwrap().into());
+    add.stats.shard_keys = Some(((first << 30) as u32, (((last + 1) << 30) - 1) as u32));
     add
 }
 
@@ -35,7 +40,7 @@ fn planned(adds: &[AddFile], max_series: u64, shards: u32) -> Vec<(u64, u64, usi
         i64::MAX,
         Division { max_series, shards, ..Division::NONE },
     );
-    jobs.iter().map(|p| (p.hashes.start() / QUARTER, p.hashes.end() / QUARTER, p.job.blocks.len(), p.cut)).collect()
+    jobs.iter().map(|p| (p.keys.start() / QUARTER, p.keys.end() / QUARTER, p.job.blocks.len(), p.cut)).collect()
 }
 
 #[test]
@@ -56,6 +61,8 @@ fn finished_parts_are_rewritten_only_for_their_own_late_samples() {
     assert_eq!(planned(&with_late(0, 3), 300, 4), [(0, 3, 1, Some(2 * QUARTER))]);
     let quarters = [0, 1, 2, 3].map(|n| in_quarters(compacted_days(0, 0, 1 + n, 1000), n, n));
     assert_eq!(planned(&quarters, 100, 3), [], "after a reshard");
+    let by_hashes = quarters.map(|add| AddFile { stats: FileStats { shard_keys: None, ..add.stats }, ..add });
+    assert_eq!(planned(&by_hashes, 100, 4), [], "of an earlier release");
 }
 
 #[test]
@@ -88,7 +95,7 @@ fn large_rollups_are_merged_by_the_parts_of_their_fullest_day() {
 
 #[test]
 fn only_another_job_in_the_same_scope_prevents_a_commit() {
-    let scope = Scope { times: TimeRange::new(DAY_MS, 2 * DAY_MS - 1), hashes: 0..=QUARTER - 1 };
+    let scope = Scope { times: TimeRange::new(DAY_MS, 2 * DAY_MS - 1), keys: 0..=QUARTER - 1 };
     let input = in_quarters(flushed_file(DAY_MS, 1, 0), 0, 0);
     let (planned, mut retagged) = (table(std::slice::from_ref(&input)), input.clone());
     retagged.tags.deletes_applied = 7;
@@ -106,7 +113,7 @@ fn only_another_job_in_the_same_scope_prevents_a_commit() {
 
 #[test]
 fn the_name_of_a_lease_is_pinned() {
-    let lease = JobLease { scope: Scope { times: TimeRange::new(-5, 9), hashes: ALL_HASHES }, sequence: 12 };
+    let lease = JobLease { scope: Scope { times: TimeRange::new(-5, 9), keys: ALL_KEYS }, sequence: 12 };
     let name = lease.name(&TenantId::new("team-1").unwrap());
     assert_eq!(name, "compact-team-1/-5/9/0/ffffffffffffffff/12");
     assert_eq!(JobLease::parse(&name), Some(lease));
@@ -134,10 +141,32 @@ fn a_window_is_merged_once_each_shard_of_a_part_has_flushed_it() {
             (ShardMap { epoch: Epoch(1), shards: 4 }, Division { max_series, shards: 4, ..Division::NONE });
         let jobs = flush_jobs(
             table(adds).blocks().iter(),
-            map.for_tenant(&crate::model::TenantId::anonymous(), None),
+            &TenantMap { map, is_by_key: true, ..Default::default() },
             division,
             ended_by_ms,
         );
         assert_eq!(Vec::from_iter(jobs.iter().map(|part| part.job.blocks.len())), inputs, "{case}");
     }
+}
+
+#[test]
+fn the_flush_of_a_shard_that_has_split_is_cut_for_the_parts() {
+    let mut map =
+        TenantMap { map: ShardMap { epoch: Epoch(1), shards: 4 }, home: Some(ShardId(0)), ..TenantMap::default() };
+    map.splits.add(map.plan_split(ShardId(0), 4).unwrap().into());
+    let flush = |shard: Option<u32>, first, last| {
+        let mut add = in_quarters(flushed_file(0, 1, 0), first, last);
+        (add.tags.shard, add.tags.samples) = (shard.map(ShardId), 60_000);
+        add
+    };
+    let planned = |own: &[AddFile]| {
+        let adds = [own, &[1, 2, 3].map(|shard| flush(Some(shard), shard.into(), shard.into()))].concat();
+        let division = Division { max_series: 400, shards: 4, ..Division::NONE };
+        let jobs = flush_jobs(table(&adds).blocks().iter(), &map, division, WINDOW_MS);
+        Vec::from_iter(jobs.iter().map(|part| (part.job.blocks.len(), part.cut)))
+    };
+    assert_eq!(planned(&[flush(Some(0), 0, 3)]), [(1, Some(2 * QUARTER))]);
+    let mut upper = flush(None, 2, 3);
+    upper.file.block = BlockName("upper".into());
+    assert_eq!(planned(&[flush(None, 0, 1), upper]), [(2, None), (3, None)]);
 }

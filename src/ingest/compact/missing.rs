@@ -16,7 +16,7 @@ use super::disputes::Disputes;
 use super::input::{InputCursor, MergeScope, SeriesPart};
 use super::merge::merge_samples;
 use super::output::{Output, OutputSpec};
-use super::parts::{hashes_of, may_hold};
+use super::parts::{keys_of, may_hold};
 use super::plan::period_length;
 use super::scope::{hull, times_of};
 use super::{CompactError, Compactor};
@@ -151,11 +151,11 @@ impl Comparison<'_> {
     }
 
     fn masks(&self, range: TimeRange, with_rollups: bool) -> Vec<Arc<Block>> {
-        let hashes = self.sources.iter().map(|block| hashes_of(block));
-        let hashes = hashes.reduce(|a, b| *a.start().min(b.start())..=*a.end().max(b.end()));
+        let keys = self.sources.iter().map(|block| keys_of(block));
+        let keys = keys.reduce(|a, b| *a.start().min(b.start())..=*a.end().max(b.end()));
         let blocks =
             self.table.blocks_in(RAW, range).chain(self.table.blocks_in(HOURLY, range).filter(|_| with_rollups));
-        blocks.filter(|block| hashes.as_ref().is_some_and(|hashes| may_hold(block, hashes))).cloned().collect()
+        blocks.filter(|block| keys.as_ref().is_some_and(|keys| may_hold(block, keys))).cloned().collect()
     }
 }
 

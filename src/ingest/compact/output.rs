@@ -26,8 +26,8 @@ pub(super) struct Output {
     pub version: Version,
     /// Has the memory budget of the job.
     pub scratch: Scratch,
-    /// Only the series with these hashes are written.
-    pub hashes: RangeInclusive<u64>,
+    /// Only the series with keys at these positions are written.
+    pub keys: RangeInclusive<u64>,
     /// Gets a copy of the files.
     pub cache: Option<CachedStore>,
     /// Set if the blocks are committed as this import, and not as a compaction.
@@ -64,7 +64,7 @@ impl Output {
             dir,
             version,
             scratch,
-            hashes: 0..=u64::MAX,
+            keys: 0..=u64::MAX,
             cache: None,
             import_id: None,
             bucket,
@@ -104,7 +104,7 @@ impl Output {
 
     /// What to read of this many inputs. They share the part of the budget that the writer leaves.
     pub(super) fn merge_scope(&self, inputs: usize) -> MergeScope {
-        MergeScope { hashes: self.hashes.clone(), ..MergeScope::all(self.scratch.budget(), inputs) }
+        MergeScope { keys: self.keys.clone(), ..MergeScope::all(self.scratch.budget(), inputs) }
     }
 
     pub(super) fn writer(&self, options: WriterOptions) -> Result<BlockWriter, CompactError> {

@@ -1,6 +1,7 @@
 //! Divides the blocks of a period with very many series into parts, which are compacted independently.
 //!
-//! *Terms:* a *part* is a range of series hashes. It consists of adjacent shards, so that a flush lies in one part.
+//! *Terms:* a *part* is a range of shard keys, named by their positions. It consists of adjacent shards, so that a
+//! flush lies in one part unless its shard has split.
 //!
 //! *Invariants:* division is pure. Parts come from halving the shards repeatedly, so of two parts of any periods, either
 //! one contains the other or they do not overlap.
@@ -13,13 +14,14 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+use crate::model::ShardKey;
 use crate::model::cold::ColdSort;
 use crate::store::catalog::Block;
 
-/// A range of series hashes.
-pub(super) type Hashes = RangeInclusive<u64>;
+/// A range of the positions of shard keys.
+pub(super) type Keys = RangeInclusive<u64>;
 
-pub(super) const ALL_HASHES: Hashes = 0..=u64::MAX;
+pub(super) const ALL_KEYS: Keys = 0..=u64::MAX;
 
 /// The rule by which the work on a period is divided.
 #[derive(Debug, Clone, Copy)]
@@ -33,9 +35,9 @@ pub(super) struct Division {
 
 #[derive(Debug)]
 pub(super) struct Part {
-    pub hashes: Hashes,
+    pub keys: Keys,
     pub blocks: Vec<Arc<Block>>,
-    /// The first hash of the upper half, if the part is too large but has blocks that lie in both halves.
+    /// The first position of the upper half, if the part is too large but has blocks that lie in both halves.
     pub wanted_cut: Option<u64>,
 }
 
@@ -45,25 +47,25 @@ impl Division {
 
     /// Puts each block into one part.
     pub(super) fn divide(self, blocks: Vec<Arc<Block>>) -> Vec<Part> {
-        let first_hash = |shard: u32| (u128::from(shard) << 64).div_ceil(u128::from(self.shards)) as u64;
-        // The first cut is in the middle also with an odd number of shards, because of `hashes_of`.
-        let mut cuts: Vec<u64> = (1..self.shards).map(first_hash).chain([1 << 63]).collect();
+        let first_position = |shard: u32| (u128::from(shard) << 64).div_ceil(u128::from(self.shards)) as u64;
+        // The first cut is in the middle also with an odd number of shards, so that parts of other numbers nest.
+        let mut cuts: Vec<u64> = (1..self.shards).map(first_position).chain([1 << 63]).collect();
         cuts.cold_sort();
         cuts.dedup();
         let mut parts = Vec::new();
-        self.halve(ALL_HASHES, blocks, &cuts, &mut parts);
+        self.halve(ALL_KEYS, blocks, &cuts, &mut parts);
         parts
     }
 
-    fn halve(self, hashes: Hashes, blocks: Vec<Arc<Block>>, cuts: &[u64], parts: &mut Vec<Part>) {
+    fn halve(self, keys: Keys, blocks: Vec<Arc<Block>>, cuts: &[u64], parts: &mut Vec<Part>) {
         let middle = cuts.len() / 2;
         match cuts.get(middle).copied().filter(|_| active_series(&blocks) > self.max_series) {
             Some(cut) if !blocks.iter().any(|block| crosses(block, cut)) => {
-                let (lower, upper) = blocks.into_iter().partition(|block| *hashes_of(block).end() < cut);
-                self.halve(*hashes.start()..=cut - 1, lower, &cuts[..middle], parts);
-                self.halve(cut..=*hashes.end(), upper, &cuts[middle + 1..], parts);
+                let (lower, upper) = blocks.into_iter().partition(|block| *keys_of(block).end() < cut);
+                self.halve(*keys.start()..=cut - 1, lower, &cuts[..middle], parts);
+                self.halve(cut..=*keys.end(), upper, &cuts[middle + 1..], parts);
             }
-            wanted_cut => parts.push(Part { hashes, blocks, wanted_cut }),
+            wanted_cut => parts.push(Part { keys, blocks, wanted_cut }),
         }
     }
 }
@@ -77,32 +79,51 @@ fn active_series(blocks: &[Arc<Block>]) -> u64 {
     windows.into_values().max().unwrap_or(0)
 }
 
-/// A range with the hashes of all series of a block. The catalog's statistics are signed, so they bound only a block
-/// that lies in one half of all hashes.
-pub(super) fn hashes_of(block: &Block) -> Hashes {
-    let from_stats = || {
-        let stats: Value = serde_json::from_str(block.series_file()?.stats.as_deref()?).ok()?;
-        let (min, max) = (stats["minValues"]["series_hash"].as_i64()?, stats["maxValues"]["series_hash"].as_i64()?);
-        ((min < 0) == (max < 0)).then_some(min as u64..=max as u64)
-    };
-    from_stats().unwrap_or(ALL_HASHES)
+fn stats_of(block: &Block) -> Option<Value> {
+    serde_json::from_str(block.series_file()?.stats.as_deref()?).ok()
 }
 
-/// Whether a block may hold a series of `hashes`.
-pub(super) fn may_hold(block: &Block, hashes: &Hashes) -> bool {
-    let overlaps = |own: Hashes| own.start() <= hashes.end() && hashes.start() <= own.end();
-    *hashes == ALL_HASHES || overlaps(hashes_of(block))
+/// A range with the keys of all series of a block. One from before shard keys may have any.
+pub(super) fn keys_of(block: &Block) -> Keys {
+    let from_stats = || {
+        let (min, max): (u32, u32) = serde_json::from_value(stats_of(block)?["shardKeys"].take()).ok()?;
+        Some(ShardKey(min).position()..=ShardKey(max).position())
+    };
+    from_stats().unwrap_or(ALL_KEYS)
+}
+
+/// What the catalog tells of the series of a block.
+pub(super) struct SeriesBounds {
+    keys: Keys,
+    hashes: RangeInclusive<u64>,
+}
+
+impl SeriesBounds {
+    pub(super) fn of(block: &Block) -> Self {
+        // The statistics are signed, so they bound only a block that lies in one half of all hashes.
+        let hashes = stats_of(block).and_then(|stats| {
+            let [min, max] = ["minValues", "maxValues"].map(|bound| stats[bound]["series_hash"].as_i64());
+            ((min? < 0) == (max? < 0)).then_some(min? as u64..=max? as u64)
+        });
+        Self { keys: keys_of(block), hashes: hashes.unwrap_or(0..=u64::MAX) }
+    }
+
+    pub(super) fn overlap(&self, other: &Self) -> bool {
+        overlap(&self.keys, &other.keys) && overlap(&self.hashes, &other.hashes)
+    }
+}
+
+pub(super) fn overlap<T: Ord>(a: &RangeInclusive<T>, b: &RangeInclusive<T>) -> bool {
+    a.start() <= b.end() && b.start() <= a.end()
+}
+
+/// Whether a block may hold a series of `keys`.
+pub(super) fn may_hold(block: &Block, keys: &Keys) -> bool {
+    *keys == ALL_KEYS || overlap(&keys_of(block), keys)
 }
 
 /// Whether a block may hold series on both sides of `cut`.
 pub(super) fn crosses(block: &Block, cut: u64) -> bool {
-    let hashes = hashes_of(block);
-    *hashes.start() < cut && cut <= *hashes.end()
-}
-
-/// Whether no series can be in two of the blocks.
-pub(super) fn are_disjoint(blocks: &[Arc<Block>]) -> bool {
-    let mut ranges: Vec<Hashes> = blocks.iter().map(|block| hashes_of(block)).collect();
-    ranges.cold_sort_by_key(|hashes| *hashes.start());
-    ranges.is_sorted_by(|a, b| a.end() < b.start())
+    let keys = keys_of(block);
+    *keys.start() < cut && cut <= *keys.end()
 }

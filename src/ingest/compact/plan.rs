@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::parts::{Division, Hashes, Part, are_disjoint, crosses};
+use super::parts::{Division, Keys, Part, SeriesBounds, crosses};
 use crate::block::Version;
 use crate::model::cold::{ColdSort, CollectTree};
 pub use crate::model::time::DAY_MS;
@@ -101,8 +101,8 @@ impl CompactionJob {
 #[derive(Debug)]
 pub(super) struct PartJob {
     pub job: CompactionJob,
-    pub hashes: Hashes,
-    /// If set, the job's blocks are not merged but split at this hash, so that the part can be halved.
+    pub keys: Keys,
+    /// If set, the job's blocks are not merged but split at this position, so that the part can be halved.
     pub cut: Option<u64>,
 }
 
@@ -153,8 +153,8 @@ fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility, 
     periods.retain(|start, _| start.saturating_add(length) <= eligibility.ended_by_ms);
     for (start, blocks) in periods {
         let parts = if length <= DAY_MS { division } else { Division::NONE }.divide(blocks);
-        for Part { hashes, mut blocks, wanted_cut } in parts {
-            // Parts that were cut for another number of shards stay as they are.
+        for Part { keys, mut blocks, wanted_cut } in parts {
+            // Parts that were cut for another number of shards, or by hashes, stay as they are.
             let is_done =
                 |blocks: &[Arc<Block>]| is_fully_compacted(blocks) || (wanted_cut.is_some() && are_disjoint(blocks));
             let mut cut = wanted_cut;
@@ -169,7 +169,7 @@ fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility, 
             {
                 blocks.retain(|block| cut.is_none_or(|cut| crosses(block, cut)));
                 let blocks = limit_inputs(blocks, division);
-                jobs.push(PartJob { job: CompactionJob { start, length, blocks }, hashes, cut });
+                jobs.push(PartJob { job: CompactionJob { start, length, blocks }, keys, cut });
             }
         }
     }
@@ -216,6 +216,13 @@ pub(super) fn are_siblings(a: &Arc<Block>, b: &Arc<Block>) -> bool {
 /// Whether merging would gain nothing: there is only one block, or all blocks come from the same compaction.
 fn is_fully_compacted(blocks: &[Arc<Block>]) -> bool {
     blocks.iter().all(|block| are_siblings(block, &blocks[0]))
+}
+
+/// Whether no two blocks can have samples of one series, other than those of one compaction.
+fn are_disjoint(blocks: &[Arc<Block>]) -> bool {
+    let bounds = Vec::from_iter(blocks.iter().map(|block| (block, SeriesBounds::of(block))));
+    let mut pairs = bounds.iter().enumerate().flat_map(|(at, a)| bounds[..at].iter().map(move |b| (a, b)));
+    pairs.all(|((a, of_a), (b, of_b))| are_siblings(a, b) || !of_a.overlap(of_b))
 }
 
 /// Whether the largest block with its siblings does not already hold nearly all samples.

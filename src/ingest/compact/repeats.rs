@@ -17,7 +17,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::input::InputBlock;
-use super::parts::{Hashes, hashes_of};
+use super::parts::{SeriesBounds, overlap};
 use super::plan::{Eligibility, are_siblings, is_ingested, period_length};
 use super::{CompactError, Compactor};
 use crate::block::{PackedSeries, SeriesRow};
@@ -43,22 +43,18 @@ fn fingerprint(pair: &Pair) -> u64 {
     })
 }
 
-/// The hashes and metrics of blocks, parsed once. A backfill writes a long block for each of hundreds of rules.
+/// The series and metrics of blocks, parsed once. A backfill writes a long block for each of hundreds of rules.
 #[derive(Default)]
-struct Bounds(BTreeMap<BlockName, (Hashes, Option<RangeInclusive<String>>)>);
+struct Bounds(BTreeMap<BlockName, (SeriesBounds, Option<RangeInclusive<String>>)>);
 
 impl Bounds {
     fn may_share_series(&mut self, a: &Block, b: &Block) -> bool {
         for block in [a, b] {
-            self.0.entry(block.name.clone()).or_insert_with(|| (hashes_of(block), block.metrics()));
+            self.0.entry(block.name.clone()).or_insert_with(|| (SeriesBounds::of(block), block.metrics()));
         }
-        let ((hashes_a, metrics_a), (hashes_b, metrics_b)) = (&self.0[&a.name], &self.0[&b.name]);
-        overlap(hashes_a, hashes_b) && metrics_a.as_ref().zip(metrics_b.as_ref()).is_none_or(|(a, b)| overlap(a, b))
+        let ((series_a, metrics_a), (series_b, metrics_b)) = (&self.0[&a.name], &self.0[&b.name]);
+        series_a.overlap(series_b) && metrics_a.as_ref().zip(metrics_b.as_ref()).is_none_or(|(a, b)| overlap(a, b))
     }
-}
-
-fn overlap<T: Ord>(a: &RangeInclusive<T>, b: &RangeInclusive<T>) -> bool {
-    a.start() <= b.end() && b.start() <= a.end()
 }
 
 impl Compactor {
@@ -156,8 +152,8 @@ async fn share_a_sample(small: &InputBlock, large: &InputBlock, range: TimeRange
         let ids = cursor.take_ids(SERIES_PER_READ);
         let mut own = small.reader.rows(&ids, &[], range, &|_| true, &|_| Ok(())).await.map_err(|e| small.error(e))?;
         let Some(matchers) = selector_of(&own) else { continue };
-        let hashes = BTreeSet::from_iter(own.iter().map(|row| row.hash));
-        let common = large.reader.select(&matchers, range, &|hash| hashes.contains(&hash), &|_| Ok(())).await;
+        let wanted = BTreeSet::from_iter(own.iter().map(|row| row.hash));
+        let common = large.reader.select(&matchers, range, &|it| wanted.contains(&it.hash), &|_| Ok(())).await;
         let common = common.map_err(|e| large.error(e))?;
         let mut stored = BTreeMap::new();
         for series in fetch(large, &common, range).await? {

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::parts::{ALL_HASHES, Division, Hashes, Part, may_hold};
+use super::parts::{ALL_KEYS, Division, Keys, Part, may_hold};
 use super::plan::{Eligibility, fit_one_block, has_enough_new, period_length, period_start};
 use super::scope::Scope;
 use crate::block::{FileKind, Version};
@@ -94,16 +94,15 @@ impl RollupUnit {
 
 impl RollupJob {
     /// The job for one part of `units`, which span `span`; `None` if no block of `due` is in it.
-    fn of_part(units: &[RollupUnit], span: TimeRange, due: &[Arc<Block>], hashes: Hashes) -> Option<(Scope, Self)> {
-        let in_part =
-            |blocks: &[Arc<Block>]| blocks.iter().filter(|b| may_hold(b, &hashes)).cloned().collect::<Vec<_>>();
+    fn of_part(units: &[RollupUnit], span: TimeRange, due: &[Arc<Block>], keys: Keys) -> Option<(Scope, Self)> {
+        let in_part = |blocks: &[Arc<Block>]| blocks.iter().filter(|b| may_hold(b, &keys)).cloned().collect::<Vec<_>>();
         let covered = Some(in_part(due)).filter(|covered| !covered.is_empty())?;
         let narrow = |unit: &RollupUnit| {
             RollupUnit { stored: in_part(&unit.stored), ..unit.clone() }
                 .with_stale(covered.iter().map(|b| b.tags.range))
         };
         let units = units.iter().map(narrow).collect();
-        Some((Scope::of_part(span, hashes, &covered), Self { units, covered }))
+        Some((Scope::of_part(span, keys, &covered), Self { units, covered }))
     }
 }
 
@@ -137,8 +136,8 @@ pub(super) fn summary_jobs<'a>(
         }
         let is_inside = |other: &&Arc<Block>| span.intersection(other.tags.range) == Some(other.tags.range);
         let due: Vec<Arc<Block>> = table.blocks_in(RAW, span).filter(is_due).filter(is_inside).cloned().collect();
-        let parts = division.divide(Scope { times: span, hashes: ALL_HASHES }.blocks(table));
-        parts.into_iter().filter_map(|part| RollupJob::of_part(&units, span, &due, part.hashes)).collect::<Vec<_>>()
+        let parts = division.divide(Scope { times: span, keys: ALL_KEYS }.blocks(table));
+        parts.into_iter().filter_map(|part| RollupJob::of_part(&units, span, &due, part.keys)).collect::<Vec<_>>()
     })
 }
 
@@ -182,12 +181,12 @@ pub(super) fn merge_jobs(
         for (start, rollups) in periods {
             let times = TimeRange::new(start, start.saturating_add(length - 1));
             // A job may summarise raw blocks again, so none may lie in two parts.
-            for Part { hashes, .. } in division.divide(Scope { times, hashes: ALL_HASHES }.blocks(table)) {
-                let stored: Vec<Arc<Block>> = rollups.iter().filter(|b| may_hold(b, &hashes)).cloned().collect();
+            for Part { keys, .. } in division.divide(Scope { times, keys: ALL_KEYS }.blocks(table)) {
+                let stored: Vec<Arc<Block>> = rollups.iter().filter(|b| may_hold(b, &keys)).cloned().collect();
                 let is_due = has_several_units(&stored) && has_enough_new(&stored) && has_size(&stored);
                 if is_due && stored.iter().all(has_readable_inputs) {
                     let unit = RollupUnit { start, length, stored, stale: TimeRanges::default(), prefers_raw: false };
-                    jobs.push((Scope { times, hashes }, RollupJob { units: vec![unit], covered: Vec::new() }));
+                    jobs.push((Scope { times, keys }, RollupJob { units: vec![unit], covered: Vec::new() }));
                 }
             }
         }

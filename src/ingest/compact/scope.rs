@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::parts::{ALL_HASHES, Hashes, hashes_of, may_hold};
+use super::parts::{ALL_KEYS, Keys, keys_of, may_hold};
 use super::plan::{is_ingested, period_length, period_start};
 use crate::model::time::DAY_MS;
 use crate::model::{TenantId, TimeRange};
@@ -18,29 +18,29 @@ use crate::store::layout;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Scope {
     pub times: TimeRange,
-    pub hashes: Hashes,
+    pub keys: Keys,
 }
 
 impl Scope {
     /// All series in the periods of `blocks` and between them; `None` without blocks.
     pub(super) fn around<'a>(blocks: impl IntoIterator<Item = &'a Arc<Block>>) -> Option<Self> {
-        Some(Self { times: blocks.into_iter().map(|block| times_of(block)).reduce(hull)?, hashes: ALL_HASHES })
+        Some(Self { times: blocks.into_iter().map(|block| times_of(block)).reduce(hull)?, keys: ALL_KEYS })
     }
 
     /// A part of a period, widened to the periods of `blocks`.
-    pub(super) fn of_part(period: TimeRange, hashes: Hashes, blocks: &[Arc<Block>]) -> Self {
-        debug_assert!(blocks.iter().all(|b| hashes.contains(hashes_of(b).end())), "BUG: block outside its part");
-        Self { times: blocks.iter().map(|block| times_of(block)).fold(period, hull), hashes }
+    pub(super) fn of_part(period: TimeRange, keys: Keys, blocks: &[Arc<Block>]) -> Self {
+        debug_assert!(blocks.iter().all(|b| keys.contains(keys_of(b).end())), "BUG: block outside its part");
+        Self { times: blocks.iter().map(|block| times_of(block)).fold(period, hull), keys }
     }
 
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         self.times.overlaps(&other.times)
-            && self.hashes.start() <= other.hashes.end()
-            && other.hashes.start() <= self.hashes.end()
+            && self.keys.start() <= other.keys.end()
+            && other.keys.start() <= self.keys.end()
     }
 
     pub(super) fn touches(&self, block: &Block) -> bool {
-        self.times.overlaps(&times_of(block)) && may_hold(block, &self.hashes)
+        self.times.overlaps(&times_of(block)) && may_hold(block, &self.keys)
     }
 
     /// The blocks that the scope touches.
@@ -85,14 +85,14 @@ impl JobLease {
     }
 
     pub(super) fn name(&self, tenant: &TenantId) -> String {
-        let (prefix, Scope { times, hashes }) = (Self::prefix(tenant), &self.scope);
-        format!("{prefix}{}/{}/{:x}/{:x}/{}", times.start, times.end, hashes.start(), hashes.end(), self.sequence)
+        let (prefix, Scope { times, keys }) = (Self::prefix(tenant), &self.scope);
+        format!("{prefix}{}/{}/{:x}/{:x}/{}", times.start, times.end, keys.start(), keys.end(), self.sequence)
     }
 
     pub(super) fn parse(name: &str) -> Option<Self> {
         let [_, start, end, first, last, sequence, ..] = name.split('/').collect::<Vec<_>>()[..] else { return None };
         let times = TimeRange::new(start.parse().ok()?, end.parse().ok()?);
-        let hashes = u64::from_str_radix(first, 16).ok()?..=u64::from_str_radix(last, 16).ok()?;
-        Some(Self { scope: Scope { times, hashes }, sequence: sequence.parse().ok()? })
+        let keys = u64::from_str_radix(first, 16).ok()?..=u64::from_str_radix(last, 16).ok()?;
+        Some(Self { scope: Scope { times, keys }, sequence: sequence.parse().ok()? })
     }
 }

@@ -103,6 +103,12 @@ pub enum IngestError {
     /// The shard's epoch has ended: the rows belong to shards of the next.
     #[error("the shard no longer accepts samples: its epoch has ended")]
     Sealed,
+    /// Some rows are new series that a split sends to other shards. The rest may be stored.
+    #[error("the shard has split, and takes no more of these series")]
+    Split,
+    /// The rows belong to shards that meta has not named in time.
+    #[error("this node has not learnt of the newest shards: check that a majority of the nodes is reachable")]
+    StaleShardMap,
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopping,
@@ -131,7 +137,8 @@ impl HasKind for IngestError {
                 Kind::Unavailable
             }
             Self::Election(e) => e.kind(),
-            Self::AppendTimeout { .. } | Self::NoShards | Self::Sealed => Kind::Unavailable,
+            Self::AppendTimeout { .. } | Self::NoShards | Self::StaleShardMap => Kind::Unavailable,
+            Self::Sealed | Self::Split => Kind::Unavailable,
             Self::Refused { .. } => Kind::Invalid,
             Self::Reply(_) => Kind::Internal,
         }

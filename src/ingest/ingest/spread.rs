@@ -1,30 +1,34 @@
-//! Gives each tenant as many shards as its series need, by starting epochs.
+//! Gives each tenant as many shards as its series need.
 //!
 //! A request costs a log entry, and a flush a block, for each shard of its tenant. So tenants begin in one shard.
 //!
-//! *Flow:* every node that leads a shard estimates the tenants' sizes from its own replicas, and lets `rules` decide.
-//! If several nodes propose an epoch at once, meta accepts only one.
+//! *Flow:* the leader of a shard that is full of a tenant's series splits it (`splitter`). To take shards away, every
+//! node that leads one estimates the tenants' sizes from its own replicas, and lets `rules` decide on an epoch. If
+//! several nodes propose one at once, meta accepts only one.
 //!
 //! *Invariants:* a burst of series is noticed within [`WATCH_INTERVAL`]. A tenant loses shards by its peak of the last
-//! day or two, as far as this node has seen them.
+//! day or two, as far as this node has seen them. Nothing changes while a node lacks protocol level 15.
 //!
 //! *Not here:* the map (`meta::shard_map`), placing the new shards (`meta::admin`), sealing the old ones (`flush`).
 
 mod rules;
+mod splitter;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::flush::lanes::{COPIES_OF_SAMPLES, SERIES_BYTES};
+use super::shard::ingester::Shard;
 use super::shard::registry::Shards;
 use crate::config::LiveConfig;
 use crate::env::clock::until_next;
 use crate::env::{LongLock, Rng};
 use crate::memory::Need;
 use crate::meta::admin::ClusterAdmin;
+use crate::meta::shard_map::Widths;
 use crate::meta::{self, State, protocol};
-use crate::model::TenantId;
-use rules::{Change, Cluster, DAY, Sizes};
+use crate::model::{ShardId, TenantId};
+use rules::{Cluster, DAY, Sizes};
 
 /// A shard holds this many times `small_tenant_series` of a tenant.
 const GROWTH_FACTOR: u64 = 5;
@@ -34,6 +38,9 @@ const FLUSH_MEMORY_DIVISOR: u64 = 4;
 const CHECK_INTERVAL_FACTOR: u32 = 4;
 /// How often the series of the node are counted. The tenants are checked early if these have grown by a tenth.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a series takes in a head, with its labels.
+const HEAD_SERIES_BYTES: usize = 512;
 
 /// Keeps the tenants' shards in proportion to their series.
 pub struct SpreadPlanner {
@@ -82,38 +89,55 @@ impl SpreadPlanner {
             if state.shard_map.epoch != epoch {
                 (epoch, began, checked_series) = (state.shard_map.epoch, Some(now), 0);
             }
-            let (is_regular, series) = (now >= checked_at + interval, self.local_series(&state));
-            if !is_regular && series <= checked_series + checked_series / 10 {
+            if state.protocol_level() < protocol::SPLITS {
                 continue;
             }
-            checked_series = series;
-            checked_at = if is_regular { now } else { checked_at };
-            let epoch_age = began.map_or(Duration::MAX, |began| now.saturating_sub(began));
-            let (cluster, sizes) = (self.cluster(&state, epoch_age), self.sizes(&state));
-            let peaks = peaks.record(&sizes, now);
-            let may_narrow = is_regular && self.shards.memory.admit(0, Need::Growth).is_ok();
-            let change = cluster.growth(&sizes).or_else(|| cluster.narrowing(&peaks).filter(|_| may_narrow));
-            if let Some(change) = change.filter(|_| self.may_plan(&state)) {
-                self.begin_epoch(&state, change, &rng).await;
+            let (is_regular, series) = (now >= checked_at + interval, self.local_series(&state));
+            let has_grown = series > checked_series + checked_series / 10;
+            if is_regular || has_grown {
+                checked_series = series;
+            }
+            let leads = self.split_shards(&state, is_regular || has_grown).await;
+            if is_regular {
+                checked_at = now;
+                let cluster = self.cluster(&state, began.map_or(Duration::MAX, |began| now.saturating_sub(began)));
+                let widths = cluster.next_epoch(&peaks.record(&self.sizes(&state), now));
+                if let Some(widths) = widths.filter(|_| leads && self.has_room_for_epoch(series)) {
+                    self.begin_epoch(&state, widths, &rng).await;
+                }
             }
         }
     }
 
-    fn may_plan(&self, state: &State) -> bool {
-        let mut led = self.shards.all().to_vec().into_iter().filter(|shard| shard.group.is_leader());
-        state.protocol_level() >= protocol::HOME_SHARDS && led.any(|shard| shard.epoch == state.shard_map.epoch)
+    /// Returns whether this node leads a shard of the newest epoch.
+    async fn split_shards(&self, state: &State, checks_sizes: bool) -> bool {
+        let mut led = self.shards.all().to_vec();
+        led.retain(|shard| shard.group.is_leader());
+        let split = async |shard: &Shard| {
+            self.publish_splits(shard).await?;
+            if checks_sizes && self.series_per_shard() > 0 { self.split_if_full(shard).await } else { Ok(()) }
+        };
+        let results = futures::future::join_all(Vec::from_iter(led.iter().map(|shard| split(shard)))).await;
+        for (shard, error) in led.iter().zip(results).filter_map(|(shard, result)| Some((shard.id, result.err()?))) {
+            tracing::info!(%shard, %error, "cannot give a tenant more shards yet");
+        }
+        led.iter().any(|shard| shard.epoch == state.shard_map.epoch)
     }
 
-    async fn begin_epoch(&self, state: &State, Change { widths, grown }: Change, rng: &impl Rng) {
+    /// An epoch creates every series again, and frees the former ones only once the bucket has their samples.
+    fn has_room_for_epoch(&self, series: usize) -> bool {
+        let is_flushed = |shard: &Shard| shard.state.lock_read().ledger.closed.is_empty();
+        self.shards.memory.admit(series * HEAD_SERIES_BYTES, Need::Growth).is_ok()
+            && self.shards.all().iter().all(|shard| is_flushed(shard))
+    }
+
+    async fn begin_epoch(&self, state: &State, widths: Widths, rng: &impl Rng) {
         let admin = ClusterAdmin { meta: &self.meta, local_replica: Box::new(|_| None), rng };
-        let width = widths.as_ref().zip(grown.as_ref()).and_then(|(widths, tenant)| widths.get(tenant).copied());
-        let shards = width.unwrap_or(state.shard_map.shards);
-        match (admin.set_widths(state, widths, grown.is_some()).await, grown) {
-            (Ok(()), Some(tenant)) => tracing::info!(%tenant, shards, "began an epoch to give a tenant more shards"),
-            (Ok(()), None) => tracing::info!("began an epoch to move tenants between shards"),
+        match admin.set_widths(state, widths).await {
+            Ok(()) => tracing::info!("began an epoch to move tenants between shards"),
             // Another node was first.
-            (Err(_), _) if self.meta.views.current().shard_map != state.shard_map => {}
-            (Err(e), _) => tracing::info!(error = %e, "cannot move tenants between shards yet"),
+            Err(_) if self.meta.views.current().shard_map != state.shard_map => {}
+            Err(e) => tracing::info!(error = %e, "cannot move tenants between shards yet"),
         }
     }
 
@@ -122,11 +146,14 @@ impl SpreadPlanner {
     }
 
     fn cluster(&self, state: &State, epoch_age: Duration) -> Cluster {
+        let epoch = state.shard_map.epoch;
+        let are_all_at_home =
+            state.spread.get(&epoch).is_some_and(|it| it.is_empty()) && !state.widths.contains_key(&epoch);
         Cluster {
             shards: state.shard_map.shards,
             widths: state.newest_widths(),
             series_per_shard: self.series_per_shard(),
-            has_widths: state.protocol_level() >= protocol::WIDTHS,
+            divides_histograms: !state.is_by_key(epoch) && !are_all_at_home && state.shard_map.shards > 1,
             live_epochs: state.epochs.len(),
             epoch_age,
         }
@@ -138,34 +165,41 @@ impl SpreadPlanner {
         newest.map(|shard| shard.state.lock_read().head.series_count()).sum()
     }
 
-    /// The series of each tenant that has any here. They count for more if their flush needs much memory.
+    /// The series of each tenant that has any in a shard. They count for more if their flush needs much memory.
+    fn sizes_in(&self, state: &State, shard: &Shard) -> Sizes {
+        let (head, flush_limit) = (&shard.state.lock_read().head, state.smallest_head_bytes() / FLUSH_MEMORY_DIVISOR);
+        let window_bytes = head.windows().iter().map(|window| window.bytes as usize).max().unwrap_or(0);
+        let flush_bytes = SERIES_BYTES + window_bytes * COPIES_OF_SAMPLES / head.series_count().max(1);
+        let weight = self.series_per_shard() as f64 * flush_bytes as f64 / flush_limit as f64;
+        let weight = if flush_limit == 0 { 1.0 } else { weight.max(1.0) };
+        let size = |tenant: &TenantId| {
+            // Take the larger count, because a flush may have removed active series from the head.
+            let series =
+                head.tenant_stats(tenant).map_or(0, |stats| stats.series as u64).max(head.active_series(tenant));
+            (series > 0).then(|| (tenant.clone(), (series as f64 * weight) as u64))
+        };
+        head.tenants().filter_map(|(_, tenant)| size(tenant)).collect()
+    }
+
+    /// Like [`Self::sizes_in`], estimated for all shards.
     fn sizes(&self, state: &State) -> Sizes {
-        let (map, flush_limit) = (state.shard_map, state.smallest_head_bytes() / FLUSH_MEMORY_DIVISOR);
+        let mut found = BTreeMap::<TenantId, Vec<_>>::new();
         // A learner may not have caught up.
         let mut replicas = self.shards.all().to_vec();
-        replicas.retain(|shard| shard.epoch == map.epoch && shard.group.is_voter());
-        let mut sizes = BTreeMap::<TenantId, u64>::new();
+        replicas.retain(|shard| shard.epoch == state.shard_map.epoch && shard.group.is_voter());
         for shard in &replicas {
-            let head = &shard.state.lock_read().head;
-            let window_bytes = head.windows().iter().map(|window| window.bytes as usize).max().unwrap_or(0);
-            let flush_bytes = SERIES_BYTES + window_bytes * COPIES_OF_SAMPLES / head.series_count().max(1);
-            let weight = self.series_per_shard() as f64 * flush_bytes as f64 / flush_limit as f64;
-            let weight = if flush_limit == 0 { 1.0 } else { weight.max(1.0) };
-            for (_, tenant) in head.tenants() {
-                // Take the larger count, because a flush may have removed active series from the head.
-                let held = head.tenant_stats(tenant).map_or(0, |stats| stats.series as u64);
-                if let series @ 1.. = held.max(head.active_series(tenant)) {
-                    *sizes.entry(tenant.clone()).or_default() += (series as f64 * weight) as u64;
-                }
+            for (tenant, size) in self.sizes_in(state, shard) {
+                found.entry(tenant).or_default().push((shard.id, size));
             }
         }
-        // The shards on other nodes look the same.
-        for (tenant, size) in &mut sizes {
-            let map = state.tenant_map(map, tenant);
-            let seen = replicas.iter().filter(|shard| map.uses(shard.id)).count().max(1);
-            *size = size.saturating_mul(map.width().into()).div_ceil(seen as u64);
-        }
-        sizes
+        let estimate = |(tenant, mut sizes): (TenantId, Vec<_>)| {
+            let map = state.tenant_map(state.shard_map, &tenant);
+            let is_empty = |shard: &ShardId| map.uses(*shard) && sizes.iter().all(|(other, _)| other != shard);
+            let empty = Vec::from_iter(replicas.iter().map(|shard| shard.id).filter(is_empty));
+            sizes.extend(empty.into_iter().map(|shard| (shard, 0)));
+            (tenant, map.estimate_series(&sizes))
+        };
+        found.into_iter().map(estimate).collect()
     }
 }
 

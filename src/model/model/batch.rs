@@ -15,9 +15,11 @@
 //! *Not here:* wire formats (`ingest::decode`), admission (`ingest::limits::admit`), routing
 //! (`ingest::forward::distributor`).
 
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::shard_key::ShardKey;
 use super::{Histogram, Labels};
 
 /// One series of a request.
@@ -180,31 +182,53 @@ impl Batch {
         self.labels.len() + size_of_val(&*self.series) + size_of_val(&*self.samples) + size_of_val(&*self.histograms)
     }
 
-    /// Splits the rows into batches of at most `max_weight`, preserving their order. A sample that is heavier than that
-    /// gets a batch of its own. The last batch holds the metadata.
+    /// Splits the rows into batches of at most `max_weight`. Those of a series keep their order, and those of a histogram
+    /// or summary stay together if they fit. A heavier sample gets a batch of its own. The last batch holds the metadata.
     pub fn parts(&self, max_weight: usize) -> Vec<Self> {
         let (mut parts, mut part) = (Vec::new(), Self::default());
-        for row in &self.series {
-            let floats = self.samples_of(row).chunks(max_weight.max(1)).map(|chunk| (chunk, &[][..]));
-            let histograms = self.histograms_of(row).chunks((max_weight / HISTOGRAM_WEIGHT).max(1));
-            for (floats, histograms) in floats.chain(histograms.map(|chunk| (&[][..], chunk))) {
-                let weight = part.weight() + floats.len() + histograms.len() * HISTOGRAM_WEIGHT;
-                if weight > max_weight && !part.series.is_empty() {
-                    parts.push(std::mem::take(&mut part));
-                }
-                let begin = part.row_counts();
-                part.samples.extend_from_slice(floats);
-                part.histograms.extend_from_slice(histograms);
-                part.push_series(self.labels_of(row), row.hash, begin);
+        for rows in self.rows_by_key().chunk_by(|a, b| a.0 == b.0) {
+            let weight: usize =
+                rows.iter().map(|(_, row)| row.samples.len() + row.histograms.len() * HISTOGRAM_WEIGHT).sum();
+            if weight <= max_weight && part.weight() + weight > max_weight {
+                parts.push(std::mem::take(&mut part));
             }
-            // Exemplars follow the samples, because their series must already exist.
-            let begin = part.row_counts();
-            part.exemplars.extend_from_slice(self.exemplars_of(row));
-            part.push_series(self.labels_of(row), row.hash, begin);
+            for (_, row) in rows {
+                self.copy_row(row, max_weight, &mut part, &mut parts);
+            }
         }
         part.metadata.clone_from(&self.metadata);
         parts.push(part);
         parts
+    }
+
+    /// Sorts the rows by the position of the first one that has their shard key, and returns each with that.
+    fn rows_by_key(&self) -> Vec<(usize, &SeriesRow)> {
+        let mut first = HashMap::new();
+        let mut first_of =
+            |at, row: &SeriesRow| *first.entry(ShardKey::of(row.hash, self.labels_of(row))).or_insert(at);
+        let mut rows = Vec::from_iter(self.series.iter().enumerate().map(|(at, row)| (first_of(at, row), row)));
+        rows.sort_by_key(|(first, _)| *first);
+        rows
+    }
+
+    /// Adds a row to `part`, which moves to `full` whenever it would exceed `max_weight`.
+    fn copy_row(&self, row: &SeriesRow, max_weight: usize, part: &mut Self, full: &mut Vec<Self>) {
+        let floats = self.samples_of(row).chunks(max_weight.max(1)).map(|chunk| (chunk, &[][..]));
+        let histograms = self.histograms_of(row).chunks((max_weight / HISTOGRAM_WEIGHT).max(1));
+        for (floats, histograms) in floats.chain(histograms.map(|chunk| (&[][..], chunk))) {
+            let weight = part.weight() + floats.len() + histograms.len() * HISTOGRAM_WEIGHT;
+            if weight > max_weight && !part.series.is_empty() {
+                full.push(std::mem::take(part));
+            }
+            let begin = part.row_counts();
+            part.samples.extend_from_slice(floats);
+            part.histograms.extend_from_slice(histograms);
+            part.push_series(self.labels_of(row), row.hash, begin);
+        }
+        // Exemplars follow the samples, because their series must already exist.
+        let begin = part.row_counts();
+        part.exemplars.extend_from_slice(self.exemplars_of(row));
+        part.push_series(self.labels_of(row), row.hash, begin);
     }
 
     #[inline]
@@ -344,5 +368,18 @@ mod tests {
             batch.series.iter().flat_map(rows_of_series).collect()
         };
         assert_eq!(parts.iter().flat_map(rows).collect::<Vec<_>>(), rows(&batch));
+    }
+
+    #[test]
+    fn a_histogram_is_not_cut_between_parts() {
+        let mut batch = Batch::default();
+        for (le, n) in ["1", "2", "3"].into_iter().flat_map(|le| ["a", "b", "c"].map(|n| (le, n))) {
+            let begin = batch.row_counts();
+            batch.samples.push(SampleRow { t: 0, v: 1.0, start: 0 });
+            batch.push_series(crate::model::Labels::from_pairs([("le", le), ("n", n)]).canonical(), 0, begin);
+        }
+        let names =
+            |part: &Batch| String::from_iter(part.series.iter().filter_map(|row| part.labels_of(row).chars().last()));
+        assert_eq!(Vec::from_iter(batch.parts(7).iter().map(names)), ["aaabbb", "ccc"]);
     }
 }

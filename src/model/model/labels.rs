@@ -144,7 +144,7 @@ fn allocation_size(bytes: usize) -> usize {
 
 /// The stable series hash: XXH3-64 of the canonical form, seeded with XXH3-64 of the tenant's name.
 ///
-/// The hash selects the shard and is stored in blocks, so it must never change.
+/// The hash identifies a series and is stored in blocks, so it must never change.
 #[inline]
 pub fn series_hash(tenant: &str, canonical: &str) -> u64 {
     series_hash_seeded(tenant_seed(tenant), canonical)

@@ -10,7 +10,7 @@
 //! - selection: the time range, and the intervals within it, that a query reads.
 //!
 //! *Flow:*
-//! - A write request is decoded into a [`Batch`], whose series are routed by [`labels::series_hash`].
+//! - A write request is decoded into a [`Batch`], whose series are routed by their [`ShardKey`].
 //! - A query selects series with [`Matcher`]s and samples with a [`SampleSelection`], and receives [`Labels`] and
 //!   [`Columns`].
 //!
@@ -39,6 +39,7 @@ pub mod ranges;
 pub mod regexp;
 pub mod sample;
 pub mod selection;
+mod shard_key;
 pub mod simd;
 mod tenant_label;
 pub mod time;
@@ -63,6 +64,7 @@ pub use prefetch::prefetch;
 pub use ranges::TimeRanges;
 pub use sample::{Columns, Exemplar, STALE_NAN_BITS, is_stale, stale_nan};
 pub use selection::{ReadWindows, SampleSelection};
+pub use shard_key::{SeriesHashes, ShardKey};
 #[doc(hidden)]
 pub use tenant_label::ORIGINAL_TENANT_LABEL;
 pub use time::{StepGrid, TimeRange};

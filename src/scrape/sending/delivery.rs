@@ -1,11 +1,11 @@
 //! Sends the parcels of one queue to one destination.
 //!
 //! *Invariants:* a parcel begins only after the position of the one before is committed, and after the shards of
-//! earlier epochs have sent all. So each series arrives in order.
+//! earlier epochs have sent all, and those that split have sent what they had then. So each series arrives in order.
 //!
 //! *Not here:* retrying a request (`sender`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,9 @@ use crate::head::messages::{Parcel, Sent, Span, Spill};
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::outbox::FINISHED;
 use crate::ingest::shard::propose::propose_on_leader;
+use crate::meta::shard_group;
+use crate::meta::split::Split;
+use crate::model::TenantId;
 use crate::raft::GroupId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,7 +46,7 @@ pub(super) struct Delivery {
     encoder: Arc<Mutex<Encoder>>,
     /// The spill that is being sent.
     spill: Option<(Span, Arc<Spill>)>,
-    /// The shards of earlier epochs that have sent all.
+    /// The earlier shards that have sent their part.
     finished: BTreeSet<GroupId>,
     next_seal: Instant,
     /// The next parcel may have been sent without its position being committed.
@@ -91,7 +94,7 @@ impl Delivery {
         self.may_repeat &= matches!(next, Some((_, Some(_))));
         match next {
             Some((number, None)) if Instant::now() >= self.next_seal => self.queue.commit(Change::Seal(number)).await?,
-            Some((number, Some(parcel))) if !self.is_ahead() && self.are_earlier_epochs_sent().await => {
+            Some((number, Some(parcel))) if !self.is_ahead() && self.are_predecessors_sent().await => {
                 self.send(sender, number, parcel).await?
             }
             _ => return Ok(false),
@@ -193,27 +196,37 @@ impl Delivery {
         lag_ms(own).zip(longest).is_some_and(|(own, longest)| own + MAX_LEAD_MS < longest)
     }
 
-    async fn are_earlier_epochs_sent(&mut self) -> bool {
-        let (context, own) = (&self.queue.context, self.queue.shard.epoch);
-        let state = context.meta.views.current();
-        for group in state.groups.keys() {
-            let is_earlier = group.shard().is_some_and(|(epoch, _)| epoch < own);
-            if is_earlier && !state.emptied.contains(group) && !self.finished.contains(group) {
-                let question = self.queue.entry(Change::Ask(self.key().to_owned()));
-                let reply = Box::pin(propose_on_leader(
-                    (context.me, &context.shards, &context.meta),
-                    *group,
-                    &question,
-                    ASK_TIMEOUT,
-                ))
-                .await;
-                if reply.as_deref() != Some(FINISHED) {
-                    return false;
-                }
-                self.finished.insert(*group);
+    /// Whether the shards that may have had series of this one have sent their samples of them.
+    async fn are_predecessors_sent(&mut self) -> bool {
+        let Some(questions) = self.questions() else { return false };
+        let context = &self.queue.context;
+        for (group, question) in questions {
+            let (asker, question) = ((context.me, &context.shards, &context.meta), self.queue.entry(question));
+            if Box::pin(propose_on_leader(asker, group, &question, ASK_TIMEOUT)).await.as_deref() != Some(FINISHED) {
+                return false;
             }
+            self.finished.insert(group);
         }
         true
+    }
+
+    /// `None` until this node knows the split that gave the tenant this shard.
+    fn questions(&self) -> Option<BTreeMap<GroupId, Change>> {
+        let (state, own, destination) = (self.queue.context.meta.views.current(), &self.queue.shard, self.key());
+        let earlier = state.live_shards().filter(|group| group.shard().is_some_and(|(epoch, _)| epoch < own.epoch));
+        let mut questions = BTreeMap::from_iter(earlier.map(|group| (group, Change::Ask(destination.to_owned()))));
+        let map = state.epochs.iter().find(|map| map.epoch == own.epoch);
+        if let Some((map, tenant)) = map.zip(TenantId::new(&self.queue.tenant).ok()) {
+            let map = state.tenant_map(*map, &tenant);
+            let first_key = *map.keys_of(own.id)?.start();
+            let has_led_here = |split: &&Arc<Split>| split.shard != own.id && split.passes_on(first_key);
+            for split in map.splits.iter().filter(has_led_here).filter(|split| split.queued_until > 0) {
+                let before = Sent { destination: destination.to_owned(), parcel: split.queued_until };
+                questions.insert(shard_group(own.epoch, split.shard), Change::AskBefore(before));
+            }
+        }
+        questions.retain(|group, _| !self.finished.contains(group) && !state.emptied.contains(group));
+        Some(questions)
     }
 }
 

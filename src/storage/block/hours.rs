@@ -16,6 +16,7 @@ use parquet::errors::Result;
 use super::samples::{VALUE, write_decimals};
 use super::slices::SliceRows;
 use super::write::encoding::{self, File, Levels, RowGroup};
+use crate::model::ShardKey;
 use crate::model::TimeRange;
 use crate::model::decimal::{self, Decimal};
 use crate::model::hours::{Summary, higher, lower};
@@ -123,9 +124,9 @@ impl HourRows {
         self.forms.push(forms);
     }
 
-    /// Orders the rows by stripe, once all are added. `hash_of` maps a series id to its series hash.
-    pub(super) fn stripe(&mut self, hash_of: impl Fn(u32) -> u64) {
-        let order = self.rows.stripe_order(hash_of);
+    /// Orders the rows by stripe, once all are added. `key_of` maps a series id to its shard key.
+    pub(super) fn stripe(&mut self, key_of: impl Fn(u32) -> ShardKey) {
+        let order = self.rows.stripe_order(key_of);
         for field in Field::ALL {
             let len =
                 |i: usize, form: Form| if field.form_in(self.forms[i] as u32) == form { self.rows.len[i] } else { 0 };

@@ -13,6 +13,7 @@ use parquet::errors::Result;
 use super::slices::SliceRows;
 use super::write::encoding::{self, File, Levels, RowGroup};
 use super::write::varints::PackedLists;
+use crate::model::ShardKey;
 use crate::model::decimal::{self, Decimal};
 use crate::model::is_stale;
 
@@ -82,9 +83,9 @@ impl SampleRows {
         lists + size_of_val(&self.stale[..]) + self.rows.len() * ROW_BYTES
     }
 
-    /// Orders the rows by stripe, once all are added. `hash_of` maps a series id to its series hash.
-    pub(super) fn stripe(&mut self, hash_of: impl Fn(u32) -> u64) {
-        let order = self.rows.stripe_order(hash_of);
+    /// Orders the rows by stripe, once all are added. `key_of` maps a series id to its shard key.
+    pub(super) fn stripe(&mut self, key_of: impl Fn(u32) -> ShardKey) {
+        let order = self.rows.stripe_order(key_of);
         let live = |i: usize| self.rows.len[i] - self.stale_counts[i];
         order.apply(&mut self.integers.ranges);
         order.apply_to_lists(&mut self.doubles, |i| if self.decimal[i].is_none() { live(i) } else { 0 });

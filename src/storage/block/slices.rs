@@ -12,6 +12,7 @@ use parquet::errors::Result;
 
 use super::stripes::StripeOrder;
 use super::write::encoding::{self, RowGroup};
+use crate::model::ShardKey;
 use crate::model::TimeRange;
 
 /// Start of the slice that holds `t`.
@@ -78,9 +79,9 @@ impl SliceRows {
         self.series_id.len()
     }
 
-    /// The order of the rows by stripe. `hash_of` maps a series id to its series hash.
-    pub(super) fn stripe_order(&self, hash_of: impl Fn(u32) -> u64) -> StripeOrder {
-        StripeOrder::new(&self.metric, |row| hash_of(self.series_id[row] as u32))
+    /// The order of the rows by stripe. `key_of` maps a series id to its shard key.
+    pub(super) fn stripe_order(&self, key_of: impl Fn(u32) -> ShardKey) -> StripeOrder {
+        StripeOrder::new(&self.metric, |row| key_of(self.series_id[row] as u32))
     }
 
     pub(super) fn reorder(&mut self, order: &StripeOrder) {

@@ -1,12 +1,14 @@
-//! Orders the rows of large metrics by stripe, so that nodes that divide a query by series hash read different pages.
+//! Orders the rows of large metrics by stripe, so that nodes that divide a query by shard key read different pages.
 //!
-//! *Terms:* a *stripe* is one of [`STRIPES`] equal ranges of the series hash.
+//! *Terms:* a *stripe* is one of [`STRIPES`] equal ranges of shard keys.
 //!
 //! *Invariants:* series keep their ids, and metrics their order. Within a stripe, series ids ascend.
 //!
 //! *Not here:* finding the row of a series (`directory`), reading rows in the order of their series (`open_pages`).
 
 use parquet::data_type::ByteArray;
+
+use crate::model::ShardKey;
 
 /// The default number of shards. A node evaluates adjacent shards, so with any other number it shares at most two
 /// stripes with other nodes. Readers do not depend on this number for their results.
@@ -22,9 +24,9 @@ pub(super) struct StripeOrder {
 }
 
 impl StripeOrder {
-    /// Orders rows, given the metric of each, and its series hash by position.
-    pub(super) fn new(metrics: &[ByteArray], hash_at: impl Fn(usize) -> u64) -> Self {
-        let stripe_at = |row| ((u128::from(hash_at(row)) * STRIPES as u128) >> 64) as u8;
+    /// Orders rows, given the metric of each, and its shard key by position.
+    pub(super) fn new(metrics: &[ByteArray], key_at: impl Fn(usize) -> ShardKey) -> Self {
+        let stripe_at = |row| ((u64::from(key_at(row).0) * STRIPES as u64) >> 32) as u8;
         let mut rows = Vec::with_capacity(metrics.len());
         for metric in metrics.chunk_by(|a, b| a == b) {
             let (from, is_striped) = (rows.len(), metric.len() >= MIN_ROWS);

@@ -10,8 +10,8 @@
 
 use super::core::Head;
 use super::retired::RetiredSeries;
-use crate::model::TenantId;
 use crate::model::labels::{LabelIter, Labels};
+use crate::model::{SeriesHashes, TenantId};
 use roaring::RoaringBitmap;
 
 /// A series counts as being written for this many minutes after its last sample.
@@ -62,10 +62,10 @@ impl ActiveSeriesCounts {
 
     /// Records that a series is retired `idle_minutes` after its last sample. Call [`Self::finish_retiring`] after the
     /// last series.
-    pub(super) fn retire(&mut self, hash: u64, last_sample_minute: u16, idle_minutes: u16) {
+    pub(super) fn retire(&mut self, series: SeriesHashes, last_sample_minute: u16, idle_minutes: u16) {
         self.remove(idle_minutes);
         if idle_minutes <= WRITTEN_MINUTES {
-            self.retired.add(hash, last_sample_minute);
+            self.retired.add(series, last_sample_minute);
         }
     }
 
@@ -186,9 +186,9 @@ mod tests {
     #[test]
     fn retiring_an_inactive_series_does_not_lower_the_count() {
         let mut counts = ActiveSeriesCounts { active: 2, idle_timeout: Some(20), ..ActiveSeriesCounts::default() };
-        counts.retire(1, 0, 21);
+        counts.retire(SeriesHashes::of_hash(1), 0, 21);
         assert_eq!(counts.active, 2);
-        counts.retire(2, 0, 20);
+        counts.retire(SeriesHashes::of_hash(2), 0, 20);
         assert_eq!(counts.active, 1);
     }
 }

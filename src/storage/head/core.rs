@@ -29,13 +29,14 @@ use super::history::History;
 use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
 use super::outbox::Outbox;
+use super::preserved::PausedReaders;
 use super::reduced::Reduced;
 use super::series::MemSeries;
 use super::totals::Totals;
 use super::trash::BagId;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, start_of};
-use crate::model::{MetadataRow, SeriesId, TenantId};
+use crate::model::{MetadataRow, SeriesHashes, SeriesId, TenantId};
 
 /// Limits of a head. They are part of the replicated state: all replicas must be created with the same options, and a
 /// restored head uses those of its snapshot.
@@ -124,6 +125,7 @@ pub struct Head {
     /// Minute counter, advanced by `count_active`. It may differ between replicas, so no append result depends on it.
     pub(super) minute: u16,
     pub(super) history: History,
+    pub(super) paused_readers: PausedReaders,
 }
 
 impl Head {
@@ -153,6 +155,7 @@ impl Head {
             scratch: Vec::new(),
             minute: 0,
             history: History::default(),
+            paused_readers: PausedReaders::default(),
         }
     }
 
@@ -246,7 +249,7 @@ impl Head {
         let mut list = std::mem::take(&mut self.scratch);
         self.tenants[tenant.0 as usize].index.add_series(id, canonical, &mut list);
         let at = self.labels.push(&list);
-        let mut series = MemSeries::new(id, tenant.0, hash, at, list.len() as u16);
+        let mut series = MemSeries::new(id, tenant.0, SeriesHashes::new(hash, canonical), at, list.len() as u16);
         let activity = &mut self.tenants[tenant.0 as usize].activity;
         if self.history.is_appending {
             series.last_sample_minute = activity.add_idle(id, self.minute);

@@ -274,7 +274,11 @@ impl Head {
             self.keep_queued_labels(&series);
             self.series_bytes -= series.heap_bytes();
             let idle_minutes = self.minute.wrapping_sub(series.last_sample_minute);
-            self.tenants[series.tenant as usize].activity.retire(series.hash, series.last_sample_minute, idle_minutes);
+            self.tenants[series.tenant as usize].activity.retire(
+                series.hashes(),
+                series.last_sample_minute,
+                idle_minutes,
+            );
             self.ids.remove(series.id);
             self.to_repack.remove(&series.id);
             self.by_labels.remove(series.hash, series.id);

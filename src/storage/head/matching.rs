@@ -78,6 +78,14 @@ impl HeadReader<'_> {
 
     /// Ids of the series that match all matchers.
     pub(super) fn matching(&mut self, matchers: &[Matcher]) -> RoaringBitmap {
+        let next_id = self.head().next_id;
+        let mut ids = self.search(matchers);
+        // The search may have found only some buckets of a histogram that was created while it paused.
+        ids.remove_range(next_id..);
+        ids
+    }
+
+    fn search(&mut self, matchers: &[Matcher]) -> RoaringBitmap {
         if self.lacks_metric(matchers) {
             return RoaringBitmap::new();
         }

@@ -54,6 +54,10 @@ fn metric_bytes(rows: &[StoredRow]) -> usize {
 }
 
 impl MetadataStore {
+    pub(super) fn metrics(&self) -> impl Iterator<Item = &str> {
+        self.rows.keys().map(|metric| &**metric)
+    }
+
     /// Stores a row. Returns `false` if its metric is new and there are already `max` metrics.
     pub(super) fn put(&mut self, row: MetadataRow, sent_ms: Option<i64>, max: usize) -> bool {
         if self.rows.len() >= max && !self.rows.contains_key(&row.metric) {

@@ -140,7 +140,7 @@ impl Queue {
                     *parcel = Parcel { opened_ms: parcel.opened_ms, is_sealed: true, ..Parcel::default() };
                 }
             }
-            Some(Change::ElapsedMs(_) | Change::Sent(_) | Change::Ask(_)) | None => {}
+            Some(Change::ElapsedMs(_) | Change::Sent(_) | Change::Ask(_) | Change::AskBefore(_)) | None => {}
         }
         self.trim();
     }

@@ -185,13 +185,9 @@ impl HeadReader<'_> {
             }
             HeadPartKind::Samples => {
                 let ids = self.matching(matchers);
-                return self.for_each_series(&ids, |head, tenant, series| {
+                return self.for_each_series_in(&ids, range.into(), |head, tenant, series| {
                     let chunks = series.chunks_in(range);
-                    if !chunks.is_empty() {
-                        builder.series(head, tenant, series, &chunks)?;
-                    }
-                    // The returned cost tells the reader when to yield to writers.
-                    Ok(SERIES_WORK)
+                    if chunks.is_empty() { Ok(()) } else { builder.series(head, tenant, series, &chunks) }
                 });
             }
             HeadPartKind::Counts => self.matching(matchers),

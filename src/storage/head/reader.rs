@@ -8,6 +8,7 @@
 //! - A slice does a limited amount of work (`SLICE_WORK`, under 2 ms), however many series are selected.
 //! - A read finds everything that was in the head when it began, unless a delete or a flush removed it meanwhile.
 //!   Flushed data is then in a block, which the caller finds by checking the shard's flush progress after the read.
+//! - A read of samples sees a write to all the series of a histogram or summary, or to none (`preserved`).
 //! - A scan of the index's lists restarts if a flush or a delete has reordered them, so it does not skip an item.
 //!
 //! *Not here:* the lock (behind [`SharedHead`]), the reads themselves (`matching`, `select`, `part`).
@@ -18,6 +19,7 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 use super::core::{Head, HeadTenant};
+use super::preserved::Preserved;
 use super::series::MemSeries;
 use crate::model::work_limit;
 use crate::model::{SampleSelection, TenantId};
@@ -130,24 +132,28 @@ impl<'a> HeadReader<'a> {
         &mut self,
         ids: &RoaringBitmap,
         selection: SampleSelection,
-        mut visit: impl FnMut(&Head, &MemSeries) -> Result<(), E>,
+        mut visit: impl FnMut(&Head, &HeadTenant, &MemSeries) -> Result<(), E>,
     ) -> Result<(), E> {
         // The iterator's `len` would count the bits of its bitmap on every call.
-        let mut ids = ids.iter().peekable();
+        let (all, mut ids, mut preserved) = (ids, ids.iter().peekable(), Preserved::default());
         loop {
-            let Some((head, _)) = self.current() else { return Ok(()) };
+            let Some((head, tenant)) = self.current() else { return Ok(()) };
             for _ in 0..ITEMS_PER_SLICE / PREFETCHED_SERIES {
                 let mut group = SmallVec::<[&MemSeries; PREFETCHED_SERIES]>::new();
                 group.extend(ids.by_ref().take(PREFETCHED_SERIES).filter_map(|id| head.series_by_id(id)));
                 let with_chunks = || group.iter().filter(|series| !series.needs_no_chunk(selection));
                 with_chunks().for_each(|series| series.prefetch_recent());
                 with_chunks().for_each(|series| series.prefetch_sealed(selection.range));
-                group.iter().try_for_each(|series| visit(head, series))?;
+                for series in group {
+                    visit(head, tenant, preserved.take(series).as_ref().unwrap_or(series))?;
+                }
                 if ids.peek().is_none() {
                     return Ok(());
                 }
             }
+            preserved.before_pause(head, all, ids.peek().copied().unwrap_or_default());
             self.pause();
+            preserved.after_pause();
         }
     }
 

@@ -10,16 +10,20 @@
 //!
 //! *Not here:* how long a retired series is remembered (`activity`).
 
+use crate::model::{SeriesHashes, ShardKey};
+
 #[derive(Debug, Default)]
 pub(super) struct RetiredSeries {
     minutes: Vec<RetiredMinute>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RetiredMinute {
     /// Minute of the last sample.
     last_sample_minute: u16,
     hashes: Vec<HashPrefix>,
+    /// The keys that are not the start of a hash. Snapshots do not include them.
+    shared_keys: Vec<ShardKey>,
     /// Number of these series that have not returned.
     unreturned_count: u64,
 }
@@ -45,20 +49,34 @@ impl RetiredMinute {
 
 impl RetiredSeries {
     /// Adds a series. Call [`RetiredSeries::sort`] before the next search.
-    pub(super) fn add(&mut self, hash: u64, last_sample_minute: u16) {
-        self.add_prefix(key(hash), last_sample_minute);
+    pub(super) fn add(&mut self, series: SeriesHashes, last_sample_minute: u16) {
+        self.add_prefix(key(series.hash), last_sample_minute);
+        if series.key != ShardKey::of_hash(series.hash) {
+            self.minute_mut(last_sample_minute).shared_keys.push(series.key);
+        }
     }
 
     /// Like [`RetiredSeries::add`], for an item of [`RetiredSeries::iter`].
     pub(super) fn add_prefix(&mut self, prefix: HashPrefix, last_sample_minute: u16) {
+        let minute = self.minute_mut(last_sample_minute);
+        minute.hashes.push(prefix);
+        minute.unreturned_count += 1;
+    }
+
+    fn minute_mut(&mut self, last_sample_minute: u16) -> &mut RetiredMinute {
         let at = self.minutes.iter().position(|minute| minute.last_sample_minute == last_sample_minute).unwrap_or_else(
             || {
-                self.minutes.push(RetiredMinute { last_sample_minute, hashes: Vec::new(), unreturned_count: 0 });
+                self.minutes.push(RetiredMinute { last_sample_minute, ..RetiredMinute::default() });
                 self.minutes.len() - 1
             },
         );
-        self.minutes[at].hashes.push(prefix);
-        self.minutes[at].unreturned_count += 1;
+        &mut self.minutes[at]
+    }
+
+    /// The shard keys of the series that have not returned, among others.
+    pub(super) fn keys(&self) -> impl Iterator<Item = ShardKey> {
+        let own = self.iter().map(|([a, b, c, d, _], _)| ShardKey(u32::from_be_bytes([a, b, c, d])));
+        own.chain(self.minutes.iter().flat_map(|minute| minute.shared_keys.iter().copied()))
     }
 
     /// The series that have not returned, each with the minute of its last sample.
@@ -74,6 +92,9 @@ impl RetiredSeries {
             // The stable sort is fast on mostly sorted input.
             minute.hashes.sort();
             minute.hashes.shrink_to_fit();
+            minute.shared_keys.sort();
+            minute.shared_keys.dedup();
+            minute.shared_keys.shrink_to_fit();
         }
     }
 
@@ -101,7 +122,7 @@ impl RetiredSeries {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.minutes.iter().map(|minute| minute.hashes.capacity() * size_of::<HashPrefix>()).sum()
+        self.minutes.iter().map(|minute| size_of_val(&*minute.hashes) + size_of_val(&*minute.shared_keys)).sum()
     }
 }
 
@@ -112,14 +133,14 @@ mod tests {
     #[test]
     fn a_series_retired_twice_in_a_minute_counts_once() {
         let (mut retired, [a, b, c, d, e]) = (RetiredSeries::default(), [10, 20, 30, 40, 50].map(|n: u64| n << 32));
-        [a, c, b].iter().for_each(|hash| retired.add(*hash, 7));
+        [a, c, b].iter().for_each(|hash| retired.add(SeriesHashes::of_hash(*hash), 7));
         retired.sort();
         assert!(retired.len() == 3 && retired.contains(b) && !retired.contains(d));
         retired.remove(b);
         retired.remove(b);
         assert!(retired.len() == 2 && !retired.contains(b), "the series returned to the head");
-        retired.add(b, 7);
-        retired.add(e, 8);
+        retired.add(SeriesHashes::of_hash(b), 7);
+        retired.add(SeriesHashes::of_hash(e), 8);
         retired.sort();
         assert!(retired.len() == 4 && retired.contains(b));
         retired.remove(b);

@@ -20,14 +20,13 @@ use super::matching::{HeadMatches, infallible};
 use super::reader::{HeadReader, SERIES_WORK};
 use super::selected::HeadSeries;
 use super::series::MemSeries;
-use crate::model::{Columns, Exemplar, Labels, Matcher, SampleSelection, TenantId, TimeRange};
+use crate::model::{Columns, Exemplar, Labels, Matcher, SampleSelection, SeriesHashes, TenantId, TimeRange};
 
 /// What to copy of the matching series.
 #[derive(Clone, Copy)]
 pub struct Extract<'a> {
     pub selection: SampleSelection,
-    /// Takes the hash of a series.
-    pub is_wanted: &'a dyn Fn(u64) -> bool,
+    pub is_wanted: &'a dyn Fn(SeriesHashes) -> bool,
     /// The names of the labels, unless all are needed.
     pub labels: Option<&'a [&'a str]>,
 }
@@ -101,8 +100,8 @@ impl HeadReader<'_> {
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
         let (mut out, mut scratch, mut projection) = (Vec::new(), Columns::default(), labels.map(Projection::new));
-        self.for_each_series_in(ids, selection, |head, series| {
-            if !is_wanted(series.hash) {
+        self.for_each_series_in(ids, selection, |head, _, series| {
+            if !is_wanted(series.hashes()) {
                 return Ok(());
             }
             let cursor = series.cursor(selection, &mut scratch);
@@ -111,7 +110,7 @@ impl HeadReader<'_> {
                     Some(projection) => projection.labels_of(head, series),
                     None => head.labels_of(series),
                 });
-                let found = HeadSeries { labels, hash: series.hash, cursor };
+                let found = HeadSeries { labels, hash: series.hash, key: series.key, cursor };
                 admit(&found)?;
                 if out.is_empty() {
                     // Usually all series are in the range. Pages that stay unused take no memory.

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::ooo::OooBuffer;
 use super::series::MemSeries;
 use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
-use crate::model::{Columns, Labels, SampleSelection, TimeRange, prefetch};
+use crate::model::{Columns, Labels, SampleSelection, SeriesHashes, ShardKey, TimeRange, prefetch};
 
 /// Reads that start at most this long before the newest sample of a series are decoded at once.
 const RECENT_MS: i64 = 10 * 60_000;
@@ -23,10 +23,16 @@ pub struct HeadSeries {
     pub labels: Labels,
     /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
     pub hash: u64,
+    pub key: ShardKey,
     pub(super) cursor: ChunkCursor,
 }
 
 impl HeadSeries {
+    #[inline]
+    pub fn hashes(&self) -> SeriesHashes {
+        SeriesHashes { hash: self.hash, key: self.key }
+    }
+
     /// Reads the samples in the range, chunk by chunk, ascending.
     pub fn cursor(&self) -> ChunkCursor {
         self.cursor.clone()

@@ -7,7 +7,7 @@
 
 use super::ooo::OooBuffer;
 use crate::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
-use crate::model::TimeRange;
+use crate::model::{SeriesHashes, ShardKey, TimeRange};
 
 /// A sealed chunk and its window generation.
 #[derive(Debug, Clone)]
@@ -46,7 +46,7 @@ impl HeadChunk {
 }
 
 /// State that most series do not need.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct SeriesExtra {
     pub(super) histograms: Option<Box<HistogramEncoder>>,
     /// The start (created) timestamps of the samples in the open chunk.
@@ -55,9 +55,10 @@ pub(super) struct SeriesExtra {
     pub(super) ooo: Vec<OooBuffer>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct MemSeries {
     pub(super) hash: u64,
+    pub(super) key: ShardKey,
     pub(super) floats: FloatEncoder,
     pub(super) sealed: Vec<HeadChunk>,
     pub(super) extra: Option<Box<SeriesExtra>>,
@@ -78,9 +79,16 @@ pub(super) struct MemSeries {
 const _: () = assert!(size_of::<Option<MemSeries>>() <= 128);
 
 impl MemSeries {
-    pub(super) fn new(id: u32, tenant: u32, hash: u64, labels_at: u32, label_count: u16) -> Self {
+    pub(super) fn new(
+        id: u32,
+        tenant: u32,
+        SeriesHashes { hash, key }: SeriesHashes,
+        labels_at: u32,
+        label_count: u16,
+    ) -> Self {
         Self {
             hash,
+            key,
             floats: FloatEncoder::default(),
             sealed: Vec::new(),
             extra: None,
@@ -92,6 +100,11 @@ impl MemSeries {
             window: 0,
             generation: 0,
         }
+    }
+
+    #[inline]
+    pub(super) fn hashes(&self) -> SeriesHashes {
+        SeriesHashes { hash: self.hash, key: self.key }
     }
 
     /// Returns the optional state, allocating it if necessary.

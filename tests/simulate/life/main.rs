@@ -308,6 +308,25 @@ fn a_new_epoch_does_not_wait_for_a_lost_disk() {
         .assert_faultless();
 }
 
+/// Two lives, or `METROLITH_SEEDS` of them on all CPUs.
+#[test]
+fn growing_lives_refuse_no_active_series_and_keep_their_limits() {
+    let first = variable("METROLITH_FIRST_SEED").unwrap_or(1);
+    let (next, end) = (AtomicU64::new(first), first + variable("METROLITH_SEEDS").unwrap_or(2));
+    on_all_cpus(|| {
+        for seed in std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end) {
+            // A fourth node lacks some shards.
+            let before = ["", "", "grow:1 "][seed as usize % 3];
+            Outcome::of(&format!("{seed} {before}explode:{seed}!"), 0).assert_faultless();
+        }
+    });
+}
+
+fn on_all_cpus(work: impl Fn() + Sync) {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(&work))));
+}
+
 /// Shrinks the script in `METROLITH_LIFE_SHRINK`, if any.
 #[test]
 fn one_life_shrunk() {
@@ -334,7 +353,6 @@ fn many_lives() {
             }
         }
     };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+    on_all_cpus(work);
     println!("no fault in seeds {first} to {}: {:?}", end - 1, counts.lock());
 }

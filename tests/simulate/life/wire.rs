@@ -82,19 +82,22 @@ pub(crate) fn write(tenant: &str, values: &Values) -> Request<Bytes> {
 }
 
 /// Writes one sample to each of `count` series, which differ in the label `i`.
-pub(crate) fn write_series(
-    tenant: &str,
-    labels: &[(&str, &str)],
-    count: i64,
-    (timestamp, value): (i64, f64),
-) -> Request<Bytes> {
-    let labels = |i| labels.iter().map(|(name, value)| label(name, value)).chain([label("i", &i)]).collect();
-    let series = |i| TimeSeries { labels: labels(i), samples: vec![Sample { value, timestamp }], ..Default::default() };
-    post(
-        "POST /api/v1/write",
-        tenant,
-        &WriteRequest { timeseries: (0..count).map(series).collect(), metadata: Vec::new() },
-    )
+pub(crate) fn write_series(tenant: &str, labels: &[(&str, &str)], count: i64, sample: (i64, f64)) -> Request<Bytes> {
+    let shared = || labels.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+    let series = |i: i64| shared().chain([("i".to_owned(), i.to_string())]).collect();
+    write_labelled(tenant, &Vec::from_iter((0..count).map(series)), sample)
+}
+
+pub(crate) type LabelSet = BTreeMap<String, String>;
+
+pub(crate) fn write_labelled(tenant: &str, all: &[LabelSet], (timestamp, value): (i64, f64)) -> Request<Bytes> {
+    let series = |labels: &LabelSet| TimeSeries {
+        labels: labels.iter().map(|(name, value)| label(name, value)).collect(),
+        samples: vec![Sample { value, timestamp }],
+        ..Default::default()
+    };
+    let timeseries = all.iter().map(series).collect();
+    post("POST /api/v1/write", tenant, &WriteRequest { timeseries, metadata: Vec::new() })
 }
 
 /// Asks for all raw samples.

@@ -186,14 +186,21 @@ fn limits_survive_a_snapshot_and_need_its_new_version_only_while_they_exist() {
 }
 
 #[test]
-fn restrictions_survive_a_snapshot() {
-    let (mut machine, _) = applied();
+fn restrictions_and_splits_survive_a_snapshot() {
+    let (mut machine, views) = applied();
     let json = br#"{"guards":{"logins":true}}"#;
     let entry = crate::meta::amendment::Amendment::SetRestrictions(json[..].into()).encode();
     machine.apply(9, &golden("meta_restrictions_1.bin", &entry).into());
+    let (map, tenant) = (ShardMap { shards: 12, ..views.current().shard_map }, crate::model::TenantId::anonymous());
+    let home = map.with_width(&tenant, 1);
+    let mut split = home.plan_split(home.home.unwrap(), 2).unwrap();
+    split.keep([0, 7, u32::MAX - 7].map(crate::model::ShardKey));
+    let entry = crate::meta::amendment::Amendment::Split { epoch: map.epoch, tenant, split: split.into() }.encode();
+    machine.apply(10, &golden("meta_split_1.bin", &entry).into());
     let (mut other, restored) = MetaMachine::new();
     other.restore(&mut &golden("meta_snapshot_8.bin", &snapshot(&mut machine))[..]).unwrap();
     assert_eq!(restored.current().restrictions, json[..]);
+    assert!(!views.current().splits.is_empty() && restored.current().splits == views.current().splits);
 }
 
 /// Snapshots of the first release must stay readable.

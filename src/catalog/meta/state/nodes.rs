@@ -114,6 +114,7 @@ impl State {
             self.set_placement(shard_group(map.epoch, shard), Placement::single(*replica, node));
         }
         self.nodes.insert(node, init.node.clone());
+        self.choose_keys_for(map.epoch);
         Ok(())
     }
 
@@ -293,6 +294,7 @@ impl State {
         self.epochs.push(map);
         self.spread.extend(spread.map(|tenants| (epoch, Arc::new(tenants))));
         self.shard_map = map;
+        self.choose_keys_for(epoch);
         Ok(MetaReply::Done)
     }
 
@@ -335,6 +337,7 @@ impl State {
         self.epochs.retain(|map| map.epoch != epoch);
         self.spread.remove(&epoch);
         self.widths.remove(&epoch);
+        Arc::make_mut(&mut self.splits).remove(&epoch);
         let is_kept = |group: &GroupId| shard_of_group(*group).is_none_or(|(group_epoch, _)| group_epoch != epoch);
         self.groups.retain(|group, _| is_kept(group));
         self.changed_at.retain(|group, _| is_kept(group));
@@ -383,7 +386,8 @@ impl State {
             "BUG: the shard map is not the newest epoch"
         );
         assert!(
-            self.spread.keys().chain(self.widths.keys()).all(|e| self.epochs.iter().any(|map| map.epoch == *e)),
+            (self.spread.keys().chain(self.widths.keys()).chain(self.splits.keys()))
+                .all(|epoch| self.epochs.iter().any(|map| map.epoch == *epoch)),
             "BUG: a retired epoch's tenants"
         );
         assert!(self.nodes.keys().all(|node| node.0 < self.next_node), "BUG: a node id is not below `next_node`");

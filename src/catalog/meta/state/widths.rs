@@ -11,8 +11,10 @@ use std::sync::Arc;
 use super::State;
 use crate::meta::cluster::Placement;
 use crate::meta::command::Init;
+use crate::meta::protocol;
 use crate::meta::reply::{MetaReply, Refusal};
 use crate::meta::shard_map::{ShardMap, TenantMap, Widths};
+use crate::meta::split::{Split, Splits};
 use crate::model::cold::CollectTree;
 use crate::model::{Epoch, TenantId};
 use crate::store::Tables;
@@ -25,10 +27,21 @@ const FEW_TABLES: usize = 100;
 impl State {
     /// Returns how a tenant's series are assigned to the shards of `map`, which must belong to a live epoch.
     pub fn tenant_map(&self, map: ShardMap, tenant: &TenantId) -> TenantMap {
-        match self.widths.get(&map.epoch).and_then(|widths| widths.get(tenant)) {
+        let initial = match self.widths.get(&map.epoch).and_then(|widths| widths.get(tenant)) {
             Some(width) => map.with_width(tenant, *width),
             None => map.for_tenant(tenant, self.spread.get(&map.epoch).map(|spread| &**spread)),
-        }
+        };
+        TenantMap { is_by_key: self.is_by_key(map.epoch), splits: self.splits_of(map.epoch, tenant), ..initial }
+    }
+
+    #[doc(hidden)]
+    pub fn is_by_key(&self, epoch: Epoch) -> bool {
+        self.first_epoch_by_key.is_some_and(|first| first <= epoch)
+    }
+
+    #[doc(hidden)]
+    pub fn splits_of(&self, epoch: Epoch, tenant: &TenantId) -> Splits {
+        self.splits.get(&epoch).and_then(|splits| splits.get(tenant)).cloned().unwrap_or_default()
     }
 
     /// The widths of the newest epoch. That of a spread tenant is `u32::MAX`, so it stays spread over more shards.
@@ -37,13 +50,19 @@ impl State {
         let epoch = &self.shard_map.epoch;
         let spread = self.spread.get(epoch)?.iter().map(|tenant| (tenant.clone(), u32::MAX));
         let others = self.widths.get(epoch).into_iter().flat_map(|widths| BTreeMap::clone(widths));
-        Some(spread.chain(others).collect_tree())
+        let grown = self.splits.get(epoch).into_iter().flat_map(BTreeMap::keys).map(|tenant| {
+            let width = self.tenant_map(self.shard_map, tenant).width();
+            (tenant.clone(), if width < self.shard_map.shards { width } else { u32::MAX })
+        });
+        let mut widths: BTreeMap<TenantId, u32> = spread.chain(others).collect_tree();
+        widths.extend(grown);
+        Some(widths)
     }
 
     /// Whether a tenant fits one shard, and is one of many.
     #[doc(hidden)]
     pub fn is_minor(&self, tenant: &TenantId) -> bool {
-        self.tables.len() > HANDFUL && self.tenant_map(self.shard_map, tenant).home.is_some()
+        self.tables.len() > HANDFUL && self.tenant_map(self.shard_map, tenant).width() == 1
     }
 
     /// The tables that are worth reading after each commit, with their versions: those of all but the minor tenants.
@@ -55,6 +74,20 @@ impl State {
             tables.retain(|(tenant, table)| loaded.is_cached(&table.dir(tenant)));
         }
         tables.into_iter().filter_map(|(tenant, table)| Some((tenant, table.version?))).collect()
+    }
+
+    /// A new epoch goes by shard keys if all nodes know them.
+    pub(super) fn choose_keys_for(&mut self, epoch: Epoch) {
+        if self.protocol_level() >= protocol::SPLITS {
+            self.first_epoch_by_key.get_or_insert(epoch);
+        }
+    }
+
+    /// The epoch may have retired meanwhile.
+    pub(in crate::meta) fn add_split(&mut self, epoch: Epoch, tenant: TenantId, split: Arc<Split>) {
+        if self.epochs.iter().any(|map| map.epoch == epoch) {
+            Arc::make_mut(&mut self.splits).entry(epoch).or_default().entry(tenant).or_default().add(split);
+        }
     }
 
     pub(in crate::meta) fn init_at_home(&mut self, init: Init) -> Result<MetaReply, Refusal> {

@@ -12,10 +12,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use super::tags::BlockTags;
 use crate::block;
+use crate::model::TimeRange;
 use crate::model::cold::{CollectTree, Tree};
 use crate::model::time::format_timestamp;
-use crate::model::{BlockName, Epoch, ShardId, TimeRange};
 use crate::store::layout::{DataFile, HOURLY, IMPORT_APP_PREFIX};
 
 /// The table's partition columns, in directory order.
@@ -72,6 +73,9 @@ pub struct FileStats {
     pub max: BTreeMap<String, Value>,
     /// Number of nulls per column.
     pub nulls: BTreeMap<String, u64>,
+    /// The lowest and highest shard key, which is no column.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard_keys: Option<(u32, u32)>,
 }
 
 impl FileStats {
@@ -86,7 +90,8 @@ impl FileStats {
     }
 
     fn of_bounds(rows: u64, bounds: &block::FileBounds) -> Self {
-        let mut stats = Self { rows, ..Self::default() };
+        let shard_keys = bounds.shard_keys.map(|(lowest, highest)| (lowest.0, highest.0));
+        let mut stats = Self { rows, shard_keys, ..Self::default() };
         if let Some((first, last)) = &bounds.metric {
             stats.min.insert("metric".into(), first.as_str().into());
             stats.max.insert("metric".into(), last.as_str().into());
@@ -97,33 +102,6 @@ impl FileStats {
         }
         stats
     }
-}
-
-/// Block metadata stored with each file's `add` action, so that planning need not open the file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BlockTags {
-    /// First and last timestamp of the block's samples, in milliseconds.
-    pub range: TimeRange,
-    /// The shard that flushed the block; `None` if no flush wrote the block, or if it has since been rewritten.
-    pub shard: Option<ShardId>,
-    /// The epoch in which the block was flushed or written as history; `None` for a compacted block.
-    pub epoch: Option<Epoch>,
-    /// Start of the window, in milliseconds.
-    pub window_start: i64,
-    /// 0 for the first flush of a window, incremented for each late generation. In a rollup, 1 says that it was written
-    /// with the key samples of native histograms (`model::hours`).
-    pub generation: u32,
-    /// Sequence number of the flush or compaction. For history and imports, see `ingest::precedence`.
-    pub sequence: u64,
-    /// Samples in the block (floats and histograms).
-    pub samples: u64,
-    /// All deletes up to this table version have been applied to the block; 0 if the writer knew of no delete.
-    pub deletes_applied: u64,
-    /// Whether the table's rollups include the samples of this raw block.
-    pub is_rolled_up: bool,
-    /// Identifies the retention rules whose expired series have been removed from the block. No rules have the mark 0.
-    /// Any mark on a rollup also says that raw samples of its time have expired.
-    pub expiry_mark: Option<u64>,
 }
 
 /// A data file to add to the table.
@@ -274,6 +252,8 @@ struct StatsJson {
     max_values: BTreeMap<String, Value>,
     #[serde(default)]
     null_count: BTreeMap<String, Value>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    shard_keys: Option<(u32, u32)>,
 }
 
 impl StatsJson {
@@ -322,6 +302,7 @@ impl AddFile {
             num_records: self.stats.rows,
             min_values: self.stats.min.clone(),
             max_values: self.stats.max.clone(),
+            shard_keys: self.stats.shard_keys,
             null_count: self.stats.nulls.iter().map(|(column, n)| (column.clone(), Value::from(*n))).collect_tree(),
         };
         Add {
@@ -346,60 +327,6 @@ impl RemoveFile {
             partition_values: Some(partition_values(&self.file)),
             size: Some(self.size as i64),
         }
-    }
-}
-
-impl BlockTags {
-    /// The tags of a block that no shard flushed, without a sample count.
-    pub fn new(range: TimeRange, window_start: i64, sequence: u64) -> Self {
-        Self {
-            range,
-            shard: None,
-            epoch: None,
-            window_start,
-            generation: 0,
-            sequence,
-            samples: 0,
-            deletes_applied: 0,
-            is_rolled_up: false,
-            expiry_mark: None,
-        }
-    }
-
-    pub(super) fn to_map(&self, block: &BlockName) -> BTreeMap<String, Option<String>> {
-        let mut map = BTreeMap::of([
-            ("block", block.to_string()),
-            ("minTs", self.range.start.to_string()),
-            ("maxTs", self.range.end.to_string()),
-            ("windowStart", self.window_start.to_string()),
-            ("generation", self.generation.to_string()),
-            ("sequence", self.sequence.to_string()),
-            ("samples", self.samples.to_string()),
-        ]);
-        map.extend(self.shard.map(|shard| ("shard", shard.to_string())));
-        map.extend(self.epoch.map(|epoch| ("epoch", epoch.to_string())));
-        map.extend((self.deletes_applied > 0).then(|| ("deletesApplied", self.deletes_applied.to_string())));
-        map.extend(self.is_rolled_up.then(|| ("rolledUp", "true".to_owned())));
-        map.extend(self.expiry_mark.map(|mark| ("expired", mark.to_string())));
-        map.into_iter().map(|(name, value)| (format!("metrolith.{name}"), Some(value))).collect_tree()
-    }
-
-    /// Parses the tags of an `add` action; `None` if a required Metrolith tag is missing or invalid.
-    pub(crate) fn from_map(map: &BTreeMap<String, Option<String>>) -> Option<Self> {
-        let text = |name: &str| map.get(&format!("metrolith.{name}"))?.as_deref();
-        let number = |name: &str| text(name)?.parse::<i64>().ok();
-        Some(Self {
-            range: TimeRange::new(number("minTs")?, number("maxTs")?),
-            shard: text("shard").and_then(|n| n.parse().ok()).map(ShardId),
-            epoch: text("epoch").and_then(|n| n.parse().ok()).map(Epoch),
-            window_start: number("windowStart")?,
-            generation: text("generation")?.parse().ok()?,
-            sequence: text("sequence")?.parse().ok()?,
-            samples: text("samples")?.parse().ok()?,
-            deletes_applied: text("deletesApplied").map_or(Some(0), |n| n.parse().ok())?,
-            is_rolled_up: text("rolledUp") == Some("true"),
-            expiry_mark: text("expired").and_then(|n| n.parse().ok()),
-        })
     }
 }
 

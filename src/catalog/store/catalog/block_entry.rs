@@ -55,6 +55,9 @@ impl Block {
     #[doc(hidden)]
     pub const HEAD_SEQUENCE: u64 = 1 << 39;
 
+    /// Each split takes another shard, so a tenant has fewer than this.
+    const MAX_SPLITS: u32 = 4096;
+
     /// Fewer samples, such as a trickle of late ones, are not worth a merge or a read ahead of time.
     #[doc(hidden)]
     pub const MIN_EAGER_SAMPLES: u64 = 100_000;
@@ -121,7 +124,9 @@ impl Block {
         if self.is_rollup() {
             return (0, 0);
         }
-        (self.tags.epoch.map_or(0, |epoch| epoch.0), self.tags.sequence)
+        // A series that a split has not kept may have an earlier flush, with any sequence number, in another shard.
+        let splits = u64::from(self.tags.splits) * (Self::HEAD_SEQUENCE / u64::from(Self::MAX_SPLITS));
+        (self.tags.epoch.map_or(0, |epoch| epoch.0), splits + self.tags.sequence)
     }
 
     /// Whether the block was imported or written as history, and so ranks after the heads of its epoch.

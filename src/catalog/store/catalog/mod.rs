@@ -40,6 +40,7 @@ pub mod log;
 pub mod snapshot;
 #[doc(hidden)]
 pub mod tables;
+mod tags;
 pub(crate) mod troubles;
 #[doc(hidden)]
 pub mod uncompared;

@@ -45,6 +45,7 @@ pub(crate) fn files_of_flush(n: u64) -> Vec<AddFile> {
         size: 1000 + n,
         modified_ms: window_start + 3 * HOUR,
         stats: FileStats {
+            shard_keys: None,
             rows: 10 + n,
             min: BTreeMap::from([("series_id".into(), 0.into())]),
             max: BTreeMap::from([("series_id".into(), (9 + n).into())]),

@@ -24,7 +24,7 @@ use crate::head::EncodedTotal;
 use crate::ingest::Shards;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::propose::propose_on_leader;
-use crate::ingest::shard::totals::{ADOPTED, adopt_entry, expire_entry, repeat_entry};
+use crate::ingest::shard::totals::{ADOPTED, HAS_SPLIT, adopt_entry, expire_entry, repeat_entry};
 use crate::meta::{self, shard_group};
 use crate::model::{Epoch, NodeId};
 use crate::raft::{GroupId, RaftError};
@@ -121,7 +121,7 @@ impl TotalsUpkeep {
         *epoch = map.epoch;
         let mut parts = BTreeMap::<GroupId, Vec<EncodedTotal>>::new();
         for total in totals {
-            let shard = state.tenant_map(map, &total.tenant).shard_of(total.hash);
+            let shard = state.tenant_map(map, &total.tenant).shard_of(total.series);
             parts.entry(shard_group(map.epoch, shard)).or_default().push(total);
         }
         Some(parts)
@@ -130,6 +130,9 @@ impl TotalsUpkeep {
     /// Returns the totals if the shard is sealed, and nothing once it has adopted them.
     async fn offer(&self, group: GroupId, totals: Vec<EncodedTotal>) -> Result<Vec<EncodedTotal>, RaftError> {
         let reply = self.propose(group, adopt_entry(&totals)).await?;
+        if reply[..] == *HAS_SPLIT {
+            return Err(RaftError::Unavailable { group, reason: "it has split since this node looked".into() });
+        }
         Ok(if reply[..] == *ADOPTED { Vec::new() } else { totals })
     }
 

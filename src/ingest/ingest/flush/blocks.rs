@@ -8,6 +8,7 @@
 //! *Not here:* uploading and committing (`ingest::flush::flusher`).
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -17,6 +18,7 @@ use crate::block::{
 use crate::head::{SeriesExemplars, TenantWindow, WindowSeries, WindowSnapshot};
 use crate::ingest::IngestError;
 use crate::ingest::shard::machine::{AppliedDelete, ClosedWindow};
+use crate::meta::State;
 use crate::model::time::{DAY_MS, window_start};
 use crate::model::{BlockName, Columns, Epoch, Exemplar, Labels, ShardId, TenantId, TimeRange};
 use crate::store::AddFile;
@@ -61,7 +63,7 @@ pub fn build_as(
     window: ClosedWindow,
     modified_ms: i64,
 ) -> Result<Vec<FlushBlock>, IngestError> {
-    let flush = Flush { version, deletes, name, shard, epoch, window, modified_ms };
+    let flush = Flush { version, deletes, name, shard, epoch, window, modified_ms, state: Arc::default() };
     snapshot.tenants.into_iter().map(|part| flush.of_window(part)).collect()
 }
 
@@ -76,6 +78,8 @@ pub(super) struct Flush {
     /// The first of the flush.
     pub window: ClosedWindow,
     pub modified_ms: i64,
+    /// Meta as it was after the window was closed.
+    pub state: Arc<State>,
 }
 
 /// The contents of one block.
@@ -138,6 +142,7 @@ impl Flush {
                 window_start: start,
                 generation: window.generation,
                 sequence: window.sequence,
+                splits: self.state.splits_of(epoch, &flushed.tenant).len() as u32,
                 samples: block.samples,
                 deletes_applied: self.deletes.get(flushed.tenant.as_str()).map_or(0, |applied| applied.version),
                 is_rolled_up: block.samples == 0,

@@ -82,7 +82,7 @@ impl Flusher {
         self.shards.all().iter().any(|shard| is_due(shard) && shard.group.is_leader())
     }
 
-    /// Whether a pass should begin now. A growing tenant waits for the seal, but only once its new shards have leaders.
+    /// Whether a pass should begin now. An ended epoch is sealed as soon as the new shards have leaders.
     #[doc(hidden)]
     pub fn is_pass_due(&self) -> bool {
         let awaits_seal = |shard: &Arc<Shard>| {

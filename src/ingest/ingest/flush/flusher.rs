@@ -331,7 +331,8 @@ impl Flusher {
         let (snapshot, deletes) = copy.await.map_err(|_| IngestError::Stopping)?;
         self.check_tables(snapshot.tenants.iter().map(|part| part.tenant.clone()).collect()).await?;
         let (version, config, modified_ms) = (self.block_version(), self.config.clone(), upload_start_ms);
-        let flush = Flush { version, deletes, name, shard: shard.id, epoch: shard.epoch, window, modified_ms };
+        let (epoch, state) = (shard.epoch, self.views.current());
+        let flush = Flush { version, deletes, name, shard: shard.id, epoch, window, modified_ms, state };
         let build = move |part: TenantWindow| match is_history.then(|| period_ms(&config, &part.tenant)) {
             Some(period_ms) => flush.of_history(part, period_ms),
             None => flush.of_window(part),

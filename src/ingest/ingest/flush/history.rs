@@ -389,6 +389,7 @@ fn write(
     }
     let block = writer.close()?;
     let tags = BlockTags {
+        splits: 0,
         range: TimeRange::new(block.min_ts, block.max_ts),
         shard: None,
         epoch: Some(spec.epoch),

@@ -14,6 +14,7 @@ use crate::ingest::shard::metadata::MetadataCommand;
 use crate::ingest::shard::propose::propose_on_leader;
 use crate::ingest::shard::totals::ADOPTED;
 use crate::meta::{protocol, shard_group};
+use crate::model::SeriesHashes;
 use crate::model::labels::series_hash;
 use crate::raft::{GroupId, RaftError};
 
@@ -30,7 +31,7 @@ impl Flusher {
         }
         for (tenant, rows) in long_work::run(|| shard.state.lock_read().head.all_metadata()) {
             let hash = rows.first().map_or(0, |first| series_hash(tenant.as_str(), &first.row.metric));
-            let successor = state.tenant_map(state.shard_map, &tenant).shard_of(hash);
+            let successor = state.tenant_map(state.shard_map, &tenant).shard_of(SeriesHashes::of_hash(hash));
             parts.entry(shard_group(state.shard_map.epoch, successor)).or_default().push((tenant, rows));
         }
         for (group, metrics) in parts {

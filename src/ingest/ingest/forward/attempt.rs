@@ -24,6 +24,8 @@ pub enum AttemptResult {
     Stored(WriteOutcome),
     /// The rows were routed with an outdated shard map.
     StaleEpoch,
+    /// Likewise, but the epoch goes on.
+    Split,
     /// Retry later or on another replica. Resending does not store any row twice.
     Retry {
         retry_reason: RetryReason,
@@ -42,6 +44,7 @@ impl AttemptResult {
             Ok(outcome) => return Self::Stored(outcome),
             Err(IngestError::Raft(e)) => e,
             Err(IngestError::Sealed) => return Self::StaleEpoch,
+            Err(IngestError::Split) => return Self::Split,
             Err(e) => return Self::Failed(e),
         };
         let (retry_reason, leader) = match &e {
@@ -71,6 +74,7 @@ impl AttemptResult {
                 retry(RetryReason::NotLeader, leader, message)
             }
             Ok(FailureKind::StaleEpoch) => Self::StaleEpoch,
+            Ok(FailureKind::Split) => Self::Split,
             Ok(FailureKind::Invalid) => Self::Failed(IngestError::Refused { shard, node, reason: message }),
             // The leader is overloaded, so an immediate retry would not help.
             Ok(FailureKind::Limited) => Self::Failed(IngestError::Overloaded(format!("node {node}: {message}"))),
@@ -120,6 +124,7 @@ pub fn failure(e: &IngestError) -> Failure {
         IngestError::Raft(e) => return Failure::from(e),
         IngestError::Overloaded(_) => FailureKind::Limited,
         IngestError::Sealed => FailureKind::StaleEpoch,
+        IngestError::Split => FailureKind::Split,
         e => e.kind().into(),
     };
     Failure::new(kind, e.to_string())

@@ -4,9 +4,9 @@
 //! empty; meta then *retires* (removes) it. A *tenant's map* assigns the tenant's series to the shards of one epoch.
 //!
 //! *Flow:*
-//! 1. Split the batch by the tenant's map in the oldest live epoch.
+//! 1. Divide the batch by the tenant's map in the oldest live epoch.
 //! 2. Deliver the parts to their leaders in parallel, retrying until the deadline.
-//! 3. Split the parts of sealed shards again, using the next epoch.
+//! 3. Divide the parts of sealed or split shards again, by the next map.
 //!
 //! *Invariants:*
 //! - A row goes to the oldest unsealed shard that a map assigns it to. A reader of an unsealed shard therefore
@@ -23,16 +23,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
 use super::attempt::AttemptResult;
 use super::by_id::PartById;
 use super::gather::{Gatherer, gathering_time};
+use super::parts::PartLists;
 use super::route::{DeliveryAttempts, LeaderCandidates, LeaderHints, RouteStep};
 use super::rows::{PackedRows, ShardRows};
 use crate::env::durations::ATTEMPT_ABANDONED_AFTER;
 use crate::env::{Clock, Rng};
-use crate::head::SeriesKey;
 use crate::ingest::IngestError;
 use crate::ingest::limits::reserve::SeriesReserves;
 use crate::ingest::metrics::{Metrics, RetryReason};
@@ -42,19 +42,16 @@ use crate::ingest::shard::entry::RowKind;
 use crate::ingest::shard::ingester::{IngestRequest, Shard};
 use crate::ingest::shard::registry::Shards;
 use crate::meta::{ShardMap, TenantMap, Views, shard_group};
-use crate::model::labels::series_hash;
 use crate::model::{Epoch, NodeId, ShardId, TenantId};
 use crate::peers::{PeerError, PeerProbes, Peers, Timing};
 use crate::proto::v1::{AppendReply, AppendRequest};
 use crate::raft::GroupId;
 
-/// Maximum number of part lists kept for reuse.
-const MAX_SPARE_LISTS: usize = 32;
 /// One attempt may take the request's timeout divided by this, plus the time for the bytes queued for its node.
 const ATTEMPT_TIMEOUT_DIVISOR: u32 = 3;
 /// How often a pending attempt checks that its node is still reachable and still the leader.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long to wait before checking again for the next epoch's shard map.
+/// How long to wait before checking again for a newer shard map.
 const SHARD_MAP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends rows to a node.
@@ -114,8 +111,8 @@ struct ForwardProgress {
 #[allow(clippy::large_enum_variant, reason = "nearly every result is the large one")]
 enum DeliveryResult {
     Stored(WriteOutcome),
-    /// The shard is sealed; the rows belong to the next epoch.
-    Moved,
+    /// The shard is sealed or has split. The rows belong to a newer map, of this epoch at the earliest.
+    Moved(Epoch),
 }
 
 /// Sends rows to their shards.
@@ -127,8 +124,7 @@ pub struct Distributor {
     /// Shards known to be sealed, in epochs that are not retired yet. Each kind of row has to find out by itself,
     /// because a sealed shard holds delta rows back until its totals are in the next epoch.
     sealed: RwLock<HashSet<(GroupId, RowKind)>>,
-    /// Emptied part lists of finished requests, so that splitting does not allocate.
-    spare_parts: Mutex<Vec<Vec<ShardRows>>>,
+    part_lists: PartLists,
     gatherer: Gatherer,
     timing: Timing,
     pub(crate) reserves: SeriesReserves,
@@ -136,8 +132,8 @@ pub struct Distributor {
 
 impl Distributor {
     pub fn new(context: DistributorContext) -> Self {
-        let (hints, sealed, spare_parts, gatherer, timing, reserves) = Default::default();
-        Self { context, hints, sealed, spare_parts, gatherer, timing, reserves }
+        let (hints, sealed, part_lists, gatherer, timing, reserves) = Default::default();
+        Self { context, hints, sealed, part_lists, gatherer, timing, reserves }
     }
 
     /// Extends the timeouts of requests and attempts on a slow network or slow disks.
@@ -165,7 +161,7 @@ impl Distributor {
     ) -> Result<(), IngestError> {
         let IngestRequest { tenant, batch, .. } = request;
         let append = |batch| async move { self.append_as(IngestRequest { batch: &batch, ..request }, class).await };
-        if let (false, Some(map)) = (class.kind.has_deltas(), self.map_after(None, tenant))
+        if let (false, Some(map)) = (class.kind.has_deltas(), self.map_from(Epoch(0), tenant))
             && let Some(time) = gathering_time(batch, map.width())
             && let Some(stored) = Box::pin(self.gatherer.append((tenant, class, batch), time, append)).await?
         {
@@ -183,44 +179,53 @@ impl Distributor {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let deadline = self.context.clock.monotonic() + self.timing.deadline(self.context.timeout);
-        let mut map = self.map_after(None, request.tenant).ok_or(IngestError::NoShards)?;
-        let mut parts = self.split(request, map)?;
+        let mut map = self.map_from(Epoch(0), request.tenant).ok_or(IngestError::NoShards)?;
+        let (rows, metadata) = (request.batch.series.len() as u32, request.batch.metadata.len() as u32);
+        let mut parts = self.part_lists.divide(request, &map, 0..rows, 0..metadata);
         loop {
             parts.iter_mut().for_each(|part| (part.kind, part.priority) = (class.kind, class.priority));
             let non_empty_parts = parts.iter().enumerate().filter(|(_, part)| !part.is_empty());
             let deliver = |(n, part)| self.deliver(request, map.map, ShardId(n as u32), part, deadline);
             let delivered = join_all(non_empty_parts.clone().map(deliver)).await;
-            let (mut moved, mut failure) = (ShardRows::default(), None);
+            let (mut moved, mut failure, mut epoch) = (ShardRows::default(), None, u64::MAX);
             for ((_, part), delivered) in non_empty_parts.zip(delivered) {
                 match delivered {
                     Ok(DeliveryResult::Stored(stored)) => outcome.merge(&stored),
-                    Ok(DeliveryResult::Moved) => {
+                    Ok(DeliveryResult::Moved(to)) => {
                         moved.rows.extend_from_slice(&part.rows);
                         moved.metadata.extend_from_slice(&part.metadata);
+                        epoch = epoch.min(to.0);
                     }
                     Err(e) => failure = failure.or(Some(e)),
                 }
             }
-            self.recycle_parts(parts);
+            self.part_lists.recycle(parts);
             if let Some(e) = failure {
                 return Err(e);
             }
             if moved.is_empty() {
                 return Ok(());
             }
-            match self.map_after(Some(map.map.epoch), request.tenant) {
-                Some(next) => map = next,
-                // This node has not seen the next epoch yet. The deadline limits the wait.
-                None => tokio::time::sleep(SHARD_MAP_POLL_INTERVAL).await,
-            }
-            parts = self.split_part(request, map, &moved);
+            // This node may not have seen the next epoch or the split yet. The deadline limits the wait.
+            let newer = async {
+                loop {
+                    match self.map_from(Epoch(epoch), request.tenant) {
+                        Some(next) if next.map != map.map || next.splits.len() > map.splits.len() => return next,
+                        _ => tokio::time::sleep(SHARD_MAP_POLL_INTERVAL).await,
+                    }
+                }
+            };
+            let remaining = deadline.saturating_sub(self.context.clock.monotonic());
+            map = tokio::time::timeout(remaining, newer).await.map_err(|_| IngestError::StaleShardMap)?;
+            parts = self.part_lists.divide(request, &map, moved.rows.into_iter(), moved.metadata.into_iter());
         }
     }
 
-    /// A tenant's map in the oldest live epoch after `epoch`.
-    fn map_after(&self, epoch: Option<Epoch>, tenant: &TenantId) -> Option<TenantMap> {
+    /// A tenant's map in the oldest live epoch from `epoch` on.
+    fn map_from(&self, epoch: Epoch, tenant: &TenantId) -> Option<TenantMap> {
         let state = self.context.views.current();
-        state.epochs.iter().find(|map| Some(map.epoch) > epoch).map(|map| state.tenant_map(*map, tenant))
+        let map = state.epochs.iter().find(|map| map.epoch >= epoch).filter(|map| map.shards > 0)?;
+        Some(state.tenant_map(*map, tenant))
     }
 
     /// Delivers a part to the shard's current leader, following leader changes.
@@ -232,7 +237,7 @@ impl Distributor {
         part: &ShardRows,
         deadline: Duration,
     ) -> Result<DeliveryResult, IngestError> {
-        let (group, kind) = (shard_group(map.epoch, shard), part.kind);
+        let (group, kind, next_epoch) = (shard_group(map.epoch, shard), part.kind, Epoch(map.epoch.0 + 1));
         let (mut attempts, mut progress) = (DeliveryAttempts::default(), ForwardProgress::default());
         loop {
             let part = progress.rest.as_ref().unwrap_or(part);
@@ -241,7 +246,7 @@ impl Distributor {
                 return Err(self.timeout_error(shard, attempts));
             }
             if self.has_moved(map, group, kind) {
-                return Ok(DeliveryResult::Moved);
+                return Ok(DeliveryResult::Moved(next_epoch));
             }
             let local = self.context.shards.get(group);
             let candidates = self.leader_candidates(group, local.as_deref(), attempts.failures > 0);
@@ -283,8 +288,9 @@ impl Distributor {
                 // The entire part is resent. Rows accepted earlier become duplicates and are counted once.
                 AttemptResult::StaleEpoch => {
                     self.mark_sealed(group, kind);
-                    return Ok(DeliveryResult::Moved);
+                    return Ok(DeliveryResult::Moved(next_epoch));
                 }
+                AttemptResult::Split => return Ok(DeliveryResult::Moved(map.epoch)),
                 AttemptResult::Failed(e) => return Err(e),
                 AttemptResult::Retry { retry_reason: reason, leader, message } => {
                     self.context.metrics.record_retry(reason);
@@ -415,7 +421,7 @@ impl Distributor {
             }
             AttemptResult::Retry { leader: Some(leader), .. } => self.hints.set(group, *leader),
             AttemptResult::Retry { leader: None, .. } => self.hints.forget(group, node),
-            AttemptResult::StaleEpoch | AttemptResult::Failed(_) => {}
+            AttemptResult::StaleEpoch | AttemptResult::Split | AttemptResult::Failed(_) => {}
         }
     }
 
@@ -424,56 +430,6 @@ impl Distributor {
         let describe = |(node, message)| format!("{}: {message}", state.name_of(node));
         let last = attempts.last.map_or_else(|| "no known leader".into(), describe);
         IngestError::AppendTimeout { shard, waited, attempts: attempts.failures, last }
-    }
-
-    fn parts(&self, map: ShardMap) -> Vec<ShardRows> {
-        let mut parts = self.spare_parts.lock().pop().unwrap_or_default();
-        parts.resize_with(map.shards as usize, ShardRows::default);
-        parts
-    }
-
-    fn split(&self, request: IngestRequest<'_>, map: TenantMap) -> Result<Vec<ShardRows>, IngestError> {
-        if map.map.shards == 0 {
-            return Err(IngestError::NoShards);
-        }
-        let mut parts = self.parts(map.map);
-        for (i, row) in request.batch.series.iter().enumerate() {
-            let part = &mut parts[map.shard_of(row.hash).0 as usize];
-            part.rows.push(i as u32);
-            // Here the labels are read in order. A shard's rows are scattered, so it would wait for each.
-            part.keys.push(SeriesKey::new(row.hash, request.batch.labels_of(row)));
-        }
-        for (i, row) in request.batch.metadata.iter().enumerate() {
-            let shard = map.shard_of(series_hash(request.tenant.as_str(), &row.metric));
-            parts[shard.0 as usize].metadata.push(i as u32);
-        }
-        Ok(parts)
-    }
-
-    /// Like [`Self::split`], for a subset of the rows.
-    fn split_part(&self, request: IngestRequest<'_>, map: TenantMap, subset: &ShardRows) -> Vec<ShardRows> {
-        let mut parts = self.parts(map.map);
-        for i in &subset.rows {
-            parts[map.shard_of(request.batch.series[*i as usize].hash).0 as usize].rows.push(*i);
-        }
-        for i in &subset.metadata {
-            let metric = &request.batch.metadata[*i as usize].metric;
-            let shard = map.shard_of(series_hash(request.tenant.as_str(), metric));
-            parts[shard.0 as usize].metadata.push(*i);
-        }
-        parts
-    }
-
-    fn recycle_parts(&self, mut parts: Vec<ShardRows>) {
-        parts.iter_mut().for_each(|part| {
-            part.rows.clear();
-            part.keys.clear();
-            part.metadata.clear();
-        });
-        let mut spare_parts = self.spare_parts.lock();
-        if spare_parts.len() < MAX_SPARE_LISTS {
-            spare_parts.push(parts);
-        }
     }
 }
 

@@ -5,6 +5,7 @@ mod by_id;
 #[doc(hidden)]
 pub mod distributor;
 mod gather;
+mod parts;
 pub(crate) mod receive;
 pub(crate) mod route;
 pub mod rows;

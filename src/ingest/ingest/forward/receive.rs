@@ -21,8 +21,8 @@ use crate::ingest::shard::entry::{RowKind, validate_forwarded};
 use crate::ingest::shard::ingester::{IngestRequest, KeyedRows, Shard};
 use crate::ingest::shard::reply::append_reply;
 use crate::ingest::{Ingest, IngestError};
-use crate::meta::{ShardMap, State, shard_of_group};
-use crate::model::TenantId;
+use crate::meta::{ShardMap, State, TenantMap, shard_of_group};
+use crate::model::{SeriesRow, TenantId};
 use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{AppendReply, AppendRequest, AttachedRows, Failure};
 use crate::raft::{GroupId, Peer, RaftError};
@@ -89,7 +89,10 @@ impl Ingest {
         let mut decoder = self.decoders.take_small();
         rows.decode(&mut decoder.batch).map_err(malformed)?;
         let (batch, map) = (&decoder.batch, state.tenant_map(map, &tenant));
-        if batch.series.iter().any(|row| map.shard_of(row.hash) != shard.id) {
+        // Either node may not know of a split yet, so that is left to the shard.
+        let first = TenantMap { splits: Default::default(), ..map };
+        let is_elsewhere = |row: &SeriesRow| first.shard_of_labels(row.hash, batch.labels_of(row)) != shard.id;
+        if first.uses(shard.id) && batch.series.iter().any(is_elsewhere) {
             return Err(Failure::new(FailureKind::Invalid, format!("a row does not belong to shard {}", shard.id)));
         }
         let limits = &*self.config.limits_of(&tenant);

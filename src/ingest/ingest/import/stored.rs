@@ -84,7 +84,7 @@ async fn add_hours(
     };
     while candidates.remaining() > 0 {
         let ids = candidates.take_ids(BATCH_SERIES);
-        let rows = reader.rows(&ids, &[], day, &|hash| hashes.contains(&hash), &|_| Ok(())).await?;
+        let rows = reader.rows(&ids, &[], day, &|it| hashes.contains(&it.hash), &|_| Ok(())).await?;
         if is_rollup {
             let selection = HourSelection { samples: day.into(), aggregates: Aggregates::default() };
             for series in reader.fetch_hours(&rows, selection, &|_| Ok(())).await? {

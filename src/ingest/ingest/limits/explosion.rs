@@ -85,10 +85,11 @@ impl SeriesQuotas {
         let (state, shards) = (self.views.current(), self.shards.all());
         let map = state.tenant_map(state.shard_map, tenant);
         let local = shards.iter().filter(|shard| shard.epoch == map.map.epoch && map.uses(shard.id));
-        // The shards on other nodes look the same, and so will a learner's once it has caught up.
+        // A learner may not have caught up.
         let local = local.filter(|shard| shard.group.is_voter());
-        let scale = map.map.ids().filter(|id| map.uses(*id)).count() as f64 / local.clone().count().max(1) as f64;
-        let series: u64 = local.map(|shard| shard.state.lock_read().head.active_in_head(tenant)).sum();
+        let local = Vec::from_iter(local.map(|shard| (shard.id, shard.state.lock_read().head.active_in_head(tenant))));
+        let series: u64 = local.iter().map(|(_, series)| series).sum();
+        let scale = map.estimate_series(&local) as f64 / series.max(1) as f64;
         if limit == 0 || series as f64 * scale < limit as f64 * NEAR {
             return None;
         }

@@ -124,9 +124,13 @@ impl SeriesQuotas {
         COMMON_PARTS.into_iter().chain(unit.next_part()).filter(|_| unit.histogram != 0).any(|part| {
             let mut labels = Labels::from_sorted(LabelIter::over(unit.labels)).to_builder();
             labels.set(METRIC_NAME, &[unit.family, part.suffix].concat()).set("le", part.le);
-            let (hash, state) = (series_hash(tenant.as_str(), labels.build().canonical()), self.views.current());
-            let (id, shards) = (state.tenant_map(state.shard_map, tenant).shard_of(hash), self.shards.all());
-            shards.iter().any(|shard| shard.id == id && shard.state.lock_read().head.knows_hash(tenant, hash))
+            let (labels, state) = (labels.build(), self.views.current());
+            let hash = series_hash(tenant.as_str(), labels.canonical());
+            let id = state.tenant_map(state.shard_map, tenant).shard_of_labels(hash, labels.canonical());
+            self.shards
+                .all()
+                .iter()
+                .any(|shard| shard.id == id && shard.state.lock_read().head.knows_hash(tenant, hash))
         })
     }
 

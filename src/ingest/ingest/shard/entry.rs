@@ -36,6 +36,7 @@ pub(super) const DROP_TO_TRASH: u8 = 14;
 pub(super) const TRASH_SAVED: u8 = 15;
 pub(super) const ADOPT_METADATA: u8 = 16;
 pub(super) const CLOSE_HISTORY: u8 = 17;
+pub(super) const SPLIT: u8 = 18;
 
 /// The entry from which on a head carries exemplars (`head::carriers`). It has nothing to decode, and no [`Command`].
 pub(super) const CARRY_EXEMPLARS_ENTRY: &[u8] = &[VERSION, CARRY_EXEMPLARS];
@@ -424,6 +425,12 @@ impl<'a> Section<'a> {
     pub fn new_series(&self) -> impl Iterator<Item = Result<(u64, &'a str), Malformed>> + use<'a> {
         let mut r = self.new_series.clone();
         (0..self.new_count).map(move |_| Ok((r.u64("series hash")?, r.str("series labels")?)))
+    }
+
+    /// The series of each float and histogram, as far as they can be read.
+    pub(super) fn series(&self) -> impl Iterator<Item = SeriesRef> {
+        let floats = self.floats().map_while(Result::ok).map(|(series, _)| series);
+        floats.chain(self.histograms().map_while(Result::ok).map(|(series, _)| series))
     }
 
     /// The floats in order.

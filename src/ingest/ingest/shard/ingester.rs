@@ -4,17 +4,17 @@
 //! *row* of a batch is an index into `batch.series`.
 //!
 //! *Invariants:* nothing is acknowledged before its entry is applied, and an entry is applied only after a majority has
-//! synced it. A tenant's series limit is checked before the append: series are reserved first, and
-//! the reservations become part of the series count when the entry is applied.
+//! synced it. The rows of one histogram or summary are sent together, by id or with their labels.
 //!
 //! *Not here:* which rows belong to which shard (`ingest::forward::distributor`), what `apply` decides
 //! (`ingest::shard::machine`).
+
+mod new_series;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::OptionFuture;
 use hashbrown::{HashMap, HashSet};
 
 use super::entry::{CARRY_EXEMPLARS_ENTRY, RowKind, SectionBuilder, SeriesRef, with_out_of_order_limit};
@@ -28,15 +28,14 @@ use crate::env::LongLock;
 use crate::head::SeriesKey;
 use crate::ingest::IngestError;
 use crate::ingest::limits::admit::describe;
-use crate::ingest::limits::group_quota::Refusal;
-use crate::ingest::limits::series_budget::{ReserveGuard, SeriesBudget, SeriesReservation};
+use crate::ingest::limits::series_budget::SeriesBudget;
 use crate::ingest::limits::series_quota::SeriesQuotas;
 use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::meta::{protocol, shard_of_group};
 use crate::model::time::format_duration_ms;
-use crate::model::{Batch, Epoch, ShardId, TenantId};
-use crate::problems::kinds;
+use crate::model::{Batch, Epoch, ShardId, ShardKey, TenantId};
 use crate::raft::Group;
+use new_series::reserve_new_series;
 
 /// Maximum attempts for rows whose series is retired between resolving and applying.
 const MAX_ATTEMPTS: usize = 3;
@@ -77,6 +76,11 @@ impl IngestRequest<'_> {
 
     pub(crate) fn is_unlimited(&self) -> bool {
         self.series_limit == Self::UNLIMITED
+    }
+
+    fn key_of(&self, row: u32) -> ShardKey {
+        let row = &self.batch.series[row as usize];
+        ShardKey::of(row.hash, self.batch.labels_of(row))
     }
 
     pub(crate) fn limit_reached_by(&self, labels: &str) -> String {
@@ -199,7 +203,12 @@ impl Shard {
         request: IngestRequest<'_>,
         rows: KeyedRows<'_>,
     ) -> Option<(KnownRows, Vec<u32>)> {
-        let (resolved, unknown) = self.resolve(request, rows);
+        let (mut resolved, mut unknown) = self.resolve(request, rows);
+        if !unknown.is_empty() {
+            // The two sets may go into different entries.
+            let keys: HashSet<ShardKey> = unknown.iter().map(|row| request.key_of(*row)).collect();
+            unknown.extend(resolved.extract_if(.., |(row, _)| keys.contains(&request.key_of(*row))).map(|it| it.0));
+        }
         let mut section = SectionBuilder::of_kind(rows.kind, resolved.len());
         let sent = SentRows::put(request.batch, resolved, &mut section);
         if section.is_empty() {
@@ -285,7 +294,8 @@ impl Shard {
         outcome: &mut WriteOutcome,
     ) -> Result<Vec<u32>, IngestError> {
         let mut section = SectionBuilder::of_kind(kind, resolved.len());
-        let unknown = self.filter_new_series(request, unknown, outcome);
+        let mut unknown = self.filter_new_series(request, unknown, outcome);
+        let has_split = self.remove_passed_on(request, &mut unknown);
         let reservation = match unknown.is_empty() {
             true => None,
             false => {
@@ -294,15 +304,27 @@ impl Shard {
         };
         let sent = SentRows::put(request.batch, resolved, &mut section);
         self.put_new_metadata(request, metadata, &mut section);
-        if section.is_empty() {
-            return Ok(Vec::new());
+        let mut again = Vec::new();
+        if !section.is_empty() {
+            let bytes = section.finish(request.tenant.as_str(), request.out_of_order_ms);
+            let reply = self.propose_section(kind, bytes).await?;
+            if let Some(reservation) = reservation {
+                reservation.record_applied();
+            }
+            again = sent.tally((request.batch, request.out_of_order_ms), &reply, outcome);
         }
-        let bytes = section.finish(request.tenant.as_str(), request.out_of_order_ms);
-        let reply = self.propose_section(kind, bytes).await?;
-        if let Some(reservation) = reservation {
-            reservation.record_applied();
+        if has_split { Err(IngestError::Split) } else { Ok(again) }
+    }
+
+    /// Removes the series that a split sends to other shards, and returns whether there were any.
+    fn remove_passed_on(&self, request: IngestRequest<'_>, unknown: &mut Vec<u32>) -> bool {
+        let count = unknown.len();
+        if count > 0 {
+            let ledger = &self.state.lock_read().ledger;
+            // A sealed shard sends all rows on to the next epoch, whether or not meta has its split.
+            unknown.retain(|row| ledger.sealed || ledger.takes(request.tenant, || request.key_of(*row)));
         }
-        Ok(sent.tally((request.batch, request.out_of_order_ms), &reply, outcome))
+        unknown.len() < count
     }
 
     /// OTLP and remote write 2.0 repeat their metadata in every request, where it can outweigh the samples.
@@ -402,95 +424,4 @@ impl KnownRows {
     pub fn tally_reply(self, request: IngestRequest<'_>, reply: &SectionReply, outcome: &mut WriteOutcome) -> Vec<u32> {
         self.sent.tally((request.batch, request.out_of_order_ms), reply, outcome)
     }
-}
-
-/// Reserves quota for new series and declares them in the section. Cluster-wide quota comes from the coordinator.
-async fn reserve_new_series(
-    shard: &Shard,
-    request: IngestRequest<'_>,
-    unknown: &[u32],
-    section: &mut SectionBuilder,
-    resolved: &mut Vec<(u32, SeriesRef)>,
-    outcome: &mut WriteOutcome,
-) -> SeriesReservation {
-    let hash = |index: &u32| request.batch.series[*index as usize].hash;
-    let is_history = section.kind == RowKind::History;
-    let quotas = request.quotas.filter(|_| !is_history);
-    // Series that a flush has just retired, or that come from an earlier epoch, are not new.
-    let already_counted = &mut shard.recently_retired(request, unknown);
-    let moved =
-        OptionFuture::from(quotas.map(|it| it.take_over(request.tenant, unknown.iter().map(hash), shard.epoch))).await;
-    let moved = request.budget.reserve_all(&moved.unwrap_or_default());
-    already_counted.extend(moved.hashes());
-    if !request.accepts_new_series {
-        let (known, new_rows): (Vec<u32>, Vec<u32>) =
-            unknown.iter().partition(|it| already_counted.contains(&hash(it)));
-        for index in new_rows {
-            let row = &request.batch.series[index as usize];
-            let samples = (row.samples.len() + row.histograms.len()) as u64;
-            outcome.rejected.add(Reason::HeadFull, samples, || {
-                let series = describe(request.batch.labels_of(row));
-                format!("heads have reached head.max_memory_bytes or memory_limit_bytes, cannot create the new series {series}")
-            });
-        }
-        let guard = request.budget.reserve(0);
-        return declare_new_series(request, guard, (&known, already_counted), section, resolved, outcome).merge(moved);
-    }
-    already_counted.extend(unknown.iter().filter(|_| is_history).map(hash));
-    let Some(quotas) = quotas else {
-        let guard = request.budget.reserve(request.series_limit);
-        return declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome);
-    };
-    let _undecided = request.budget.queue.begin(unknown.iter().map(hash).collect()).await;
-    // Concurrent requests may name the same new series, which must count only once. Applying an entry moves its series
-    // from the reservations to the head, so looking first in the reservations and then in the head misses none.
-    let shared = request.budget.share_reserved(unknown.iter().map(hash));
-    already_counted.extend(shared.hashes());
-    already_counted.extend(shard.resolve(request, unknown.into()).0.iter().map(|(index, _)| hash(index)));
-    let new = unknown.iter().map(|index| &request.batch.series[*index as usize]);
-    let new = Vec::from_iter(new.filter(|row| !already_counted.contains(&row.hash)));
-    let (reserved, refusals) = quotas.admit(request, &new).await;
-    already_counted.extend(reserved.hashes());
-    let unknown = &mut unknown.to_vec();
-    for Refusal { key, reason, hashes } in refusals {
-        let is_refused = |hash: u64| hashes.contains(&hash) && !already_counted.contains(&hash);
-        let samples = new.iter().filter(|row| is_refused(row.hash)).map(|row| row.samples.len() + row.histograms.len());
-        if let samples @ 1.. = samples.sum::<usize>() as u64 {
-            quotas.groups.problems.report_write(&kinds::SERIES_REFUSED, request.tenant, &key, &reason);
-            outcome.rejected.add(Reason::MaxSeriesPerUser, samples, || reason);
-        }
-        unknown.retain(|index| !is_refused(hash(index)));
-    }
-    let guard = request.budget.reserve(request.series_limit);
-    declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome)
-        .merge(moved.merge(shared).merge(reserved))
-}
-
-/// Reserves each new series and declares it in the section. Series over the limit are rejected. Series whose hash is
-/// in `already_counted` already count towards the limit, so they need no reservation.
-fn declare_new_series(
-    request: IngestRequest<'_>,
-    mut guard: ReserveGuard<'_>,
-    (unknown, already_counted): (&[u32], &HashSet<u64>),
-    section: &mut SectionBuilder,
-    resolved: &mut Vec<(u32, SeriesRef)>,
-    outcome: &mut WriteOutcome,
-) -> SeriesReservation {
-    let labels = |index: u32| request.batch.labels_of(&request.batch.series[index as usize]);
-    let mut declared: HashMap<&str, Option<SeriesRef>> = HashMap::with_capacity(unknown.len());
-    for index in unknown {
-        let row = &request.batch.series[*index as usize];
-        let series_ref = declared.entry(labels(*index)).or_insert_with(|| {
-            let is_granted = already_counted.contains(&row.hash) || guard.try_reserve(row.hash);
-            is_granted.then(|| section.new_series(row.hash, labels(*index)))
-        });
-        match series_ref {
-            Some(series) => resolved.push((*index, *series)),
-            None => {
-                let samples = (row.samples.len() + row.histograms.len()) as u64;
-                outcome.rejected.add(Reason::MaxSeriesPerUser, samples, || request.limit_reached_by(labels(*index)));
-            }
-        }
-    }
-    guard.finish()
 }

@@ -33,6 +33,7 @@ use super::history;
 use super::metadata::MetadataCommand;
 use super::outbox::decode_update;
 use super::reply::{RowRejection, SectionReply, append_reply};
+use super::split::decode_split;
 use super::totals::TotalsCommand;
 use crate::codec::Malformed;
 use crate::env::{LongLock, long_work};
@@ -41,7 +42,7 @@ use crate::head::{DeltaSection, Head, LateSamples, SharedHead, SnapshotFormat, V
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::meta::{Views, protocol};
 use crate::model::cold::CollectTree;
-use crate::model::{SeriesId, TenantId};
+use crate::model::{SeriesId, ShardKey, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
 pub use ledger::{AppliedDelete, ClosedWindow, Ledger};
@@ -122,6 +123,10 @@ impl StateMachine for ShardMachine {
                 }
                 if let Some(saved) = decode_saved(entry).transpose()? {
                     self.state.lock_write().head.trash.retain(|id, _| !saved.contains(id));
+                    return Ok(Bytes::new());
+                }
+                if let Some((tenant, split)) = decode_split(entry)? {
+                    long_work::run(|| self.state.lock_write().split(tenant, split));
                     return Ok(Bytes::new());
                 }
                 if let Some(end) = history::decode_close(entry).transpose()? {
@@ -271,6 +276,7 @@ impl ShardState {
             // An out-of-range index is treated as an unknown series.
             SeriesRef::New(index) => ids.get(index as usize).copied().unwrap_or(NO_SERIES),
         };
+        self.head.preserve_for_readers(section.series().map(&id));
         let refused = match section.kind.has_deltas() {
             true => self.add_deltas(section, &id)?,
             false => self.append_samples(section, &ids, id)?,
@@ -299,8 +305,7 @@ impl ShardState {
         }
         if !by_unknown_series.is_empty() {
             // A series with samples is proposed again, with its exemplars.
-            let floats = section.floats().map_while(Result::ok).map(|(series, _)| series);
-            for series in floats.chain(section.histograms().map_while(Result::ok).map(|(series, _)| series)) {
+            for series in section.series() {
                 by_unknown_series.remove(&id(series).0);
             }
         }
@@ -377,10 +382,12 @@ impl ShardState {
     /// Returns the ids of the series that the section names by their labels, and how many of them had to be created.
     fn new_series(&mut self, tenant: &TenantId, section: &Section<'_>) -> Result<(Vec<SeriesId>, u64), Malformed> {
         let before = self.series_of(tenant);
-        let ids = section
-            .new_series()
-            .map(|s| s.map(|(hash, labels)| self.head.get_or_create(tenant, hash, labels)))
-            .collect::<Result<Vec<SeriesId>, _>>()?;
+        let mut id_of = |(hash, labels)| match self.ledger.takes(tenant, || ShardKey::of(hash, labels)) {
+            true => self.head.get_or_create(tenant, hash, labels),
+            // Its rows are refused as unknown, and the leader finds out why.
+            false => NO_SERIES,
+        };
+        let ids = section.new_series().map(|series| series.map(&mut id_of)).collect::<Result<Vec<SeriesId>, _>>()?;
         let created = if ids.is_empty() { 0 } else { self.series_of(tenant) - before };
         Ok((ids, created))
     }

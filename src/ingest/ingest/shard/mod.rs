@@ -17,11 +17,12 @@ pub(crate) mod queue;
 pub mod registry;
 pub mod reply;
 mod row_kind;
+pub(crate) mod split;
 mod tally;
 pub(crate) mod totals;
 
 #[cfg(any(test, feature = "testkit"))]
-pub use {outbox::apply_arbitrary_update, totals::apply_arbitrary_totals};
+pub use {outbox::apply_arbitrary_update, split::apply_arbitrary_split, totals::apply_arbitrary_totals};
 
 #[doc(hidden)]
 pub use crate::ingest::compat::in_shard::*;

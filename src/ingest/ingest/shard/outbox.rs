@@ -14,10 +14,10 @@ use super::entry::{RowKind, Section, SectionBuilder, SeriesRef, UPDATE_OUTBOX, V
 use super::machine::ShardState;
 use crate::codec::Malformed;
 use crate::head::messages::update::Change;
-use crate::head::messages::{Record, Update};
+use crate::head::messages::{Record, Sent, Update};
 use crate::model::{HistogramRow, SampleRow, SeriesId, TenantId};
 
-/// The reply to [`Change::Ask`] once the shard will send nothing more.
+/// The reply to [`Change::Ask`] or [`Change::AskBefore`] once the shard has sent all that was asked about.
 pub const FINISHED: &[u8] = &[1];
 
 pub fn update_entry(update: &Update) -> Bytes {
@@ -50,6 +50,10 @@ impl ShardState {
         if let Some(Change::Ask(name)) = &update.change {
             let has_more = outbox.queue(&update.tenant).is_some_and(|queue| queue.unsent(name).next().is_some());
             return Bytes::from_static(if self.ledger.sealed && !has_more { FINISHED } else { &[0] });
+        }
+        if let Some(Change::AskBefore(Sent { destination, parcel })) = &update.change {
+            let next = outbox.queue(&update.tenant).and_then(|queue| queue.unsent(destination).next());
+            return Bytes::from_static(if next.is_none_or(|(next, _)| next >= *parcel) { FINISHED } else { &[0] });
         }
         outbox.queue_mut(&update.tenant).update(update);
         Bytes::new()

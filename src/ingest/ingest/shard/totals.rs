@@ -16,6 +16,9 @@ use crate::model::{TenantId, TimeRange};
 /// The reply of a shard that has adopted totals or metadata. That of a sealed shard is empty.
 pub(crate) const ADOPTED: &[u8] = &[1];
 
+/// The reply of a shard that has split, and so must be offered other totals.
+pub(crate) const HAS_SPLIT: &[u8] = &[2];
+
 /// The entry that gives a shard totals of an earlier epoch.
 pub(crate) fn adopt_entry(totals: &[EncodedTotal]) -> Bytes {
     let mut out = vec![VERSION, ADOPT_TOTALS];
@@ -80,6 +83,9 @@ impl TotalsCommand {
     pub(super) fn apply(self, state: &mut ShardState) -> Bytes {
         match self {
             Self::Adopt(totals) if !state.ledger.sealed => {
+                if !totals.keys().all(|(tenant, key)| state.ledger.takes(tenant, || key)) {
+                    return Bytes::from_static(HAS_SPLIT);
+                }
                 state.head.adopt_totals(totals);
                 return Bytes::from_static(ADOPTED);
             }

@@ -19,7 +19,7 @@ use crate::chunk::{self, Chunk, ChunkCursor};
 use crate::error::Error;
 use crate::head::HeadSeries;
 use crate::model::time::{DAY_MS, HOUR_MS, WINDOW_MS};
-use crate::model::{Columns, Labels, SampleSelection, TimeRange};
+use crate::model::{Columns, Labels, SampleSelection, SeriesHashes, TimeRange};
 use crate::promql::batches::Delivery;
 use crate::promql::source::{SampleCursor, SelectedSeries};
 use crate::query::jobs::budget::QueryBudget;
@@ -51,7 +51,7 @@ struct FlushedSelection {
 
 struct FlushedSeries {
     labels: Labels,
-    hash: u64,
+    hashes: SeriesHashes,
     /// The position in block order.
     place: u32,
     chunks: Range<usize>,
@@ -124,6 +124,7 @@ impl BlockSelector<'_> {
             blocks: TableBlocks { raw: self.blocks.raw.clone(), ..TableBlocks::default() },
             retention: None,
             trace: None,
+            partitioner: self.partitioner.clone(),
             ..*self
         };
         match Scan::select(selector, Heads::new(), ReadMode::Raw, Delivery::Whole).await? {
@@ -169,9 +170,10 @@ impl FlushedSelection {
             }
             let hash = partitioner.hash_of(&labels);
             all.by_hash.insert(hash, rank);
+            let hashes = SeriesHashes::new(hash, labels.canonical());
             encoded.push((
                 rank,
-                FlushedSeries { labels, hash, place, chunks: first..all.chunks.len(), last: last_float(&samples) },
+                FlushedSeries { labels, hashes, place, chunks: first..all.chunks.len(), last: last_float(&samples) },
             ));
         }
         encoded.sort_unstable_by_key(|(rank, _)| *rank);
@@ -199,9 +201,9 @@ impl FlushedSelection {
         }
         let (mut all, mut in_heads) = (Vec::with_capacity(self.series.len() + new.len()), in_heads.into_iter());
         let mut scratch = Columns::default();
-        for series @ FlushedSeries { labels, hash, place, .. } in &self.series {
+        for series @ FlushedSeries { labels, hashes, place, .. } in &self.series {
             if let Some(cursor) = joined(self.cursor(series, selection, &mut scratch)?, in_heads.next().flatten()) {
-                let (labels, partition) = (labels.clone(), partitioner.of_hash(*hash));
+                let (labels, partition) = (labels.clone(), partitioner.of_hashes(*hashes));
                 all.push(SelectedSeries { labels, place: *place, partition, batch: 0, cursor });
             }
         }
@@ -209,7 +211,7 @@ impl FlushedSelection {
             return Ok(all);
         }
         all.extend(new.into_iter().map(|series| {
-            let (partition, (labels, cursor)) = (partitioner.of_hash(series.hash), series.into_parts());
+            let (partition, (labels, cursor)) = (partitioner.of_hashes(series.hashes()), series.into_parts());
             SelectedSeries { labels, place: 0, partition, batch: 0, cursor: Box::new(HeadSampleCursor(cursor)) }
         }));
         Ok(sorted(all))

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use super::match_cache::MatchCache;
 use crate::block::ranks::label_and_block_order;
 use crate::head::{Extract, HeadMatches, HeadReader, HeadSeries, HeadToken};
-use crate::model::{Labels, MatchOp, Matcher, TenantId, prefetch};
+use crate::model::{Labels, MatchOp, Matcher, SeriesHashes, TenantId, prefetch};
 use crate::promql::source::SelectedSeries;
 use crate::query::results_cache::lru::Lru;
 use crate::query::storage::gather::HeadSampleCursor;
@@ -147,11 +147,11 @@ impl SeriesList {
     }
 
     /// Returns the series of `heads`, which must be the listed ones, in label order.
-    fn arrange(&self, heads: Vec<HeadSelection>, partition: impl Fn(u64) -> u32) -> Vec<SelectedSeries> {
+    fn arrange(&self, heads: Vec<HeadSelection>, partition: impl Fn(SeriesHashes) -> u32) -> Vec<SelectedSeries> {
         let mut arranged: Vec<Option<SelectedSeries>> = Vec::new();
         arranged.resize_with(self.len(), || None);
         for (series, listed) in heads.into_iter().flat_map(|head| head.series).zip(self.series()) {
-            let (partition, (labels, cursor)) = (partition(series.hash), series.into_parts());
+            let (partition, (labels, cursor)) = (partition(series.hashes()), series.into_parts());
             let cursor = Box::new(HeadSampleCursor(cursor));
             arranged[listed.rank as usize] =
                 Some(SelectedSeries { labels, place: listed.place, partition, batch: 0, cursor });
@@ -218,7 +218,7 @@ impl LabelCacheEntry<'_> {
     pub(in crate::query) fn into_sorted(
         self,
         heads: Vec<HeadSelection>,
-        partition: impl Fn(u64) -> u32,
+        partition: impl Fn(SeriesHashes) -> u32,
     ) -> Vec<SelectedSeries> {
         if self.list.has_exactly(&heads) {
             return self.list.arrange(heads, partition);

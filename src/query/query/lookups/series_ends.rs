@@ -97,7 +97,8 @@ impl Querier {
         }
         let (mut by_shard, mut overlapped) = (vec![Vec::new(); map.map.shards as usize], HashSet::new());
         for row in &samples.series {
-            by_shard[map.shard_of(row.hash).0 as usize].extend(samples.times_of(row).min().map(|t| (row.hash, t)));
+            let shard = map.shard_of_labels(row.hash, samples.labels_of(row));
+            by_shard[shard.0 as usize].extend(samples.times_of(row).min().map(|t| (row.hash, t)));
         }
         for (block, ends) in blocks.iter().zip(remembered) {
             let ends = match ends {
@@ -105,6 +106,7 @@ impl Querier {
                 None => self.blocks.series_ends(block).await?,
             };
             let shard = block.tags.shard.filter(|_| block.tags.epoch == Some(map.map.epoch));
+            let shard = shard.filter(|shard| map.splits.of_shard(*shard).all(|it| it.flushed < block.tags.sequence));
             let rows =
                 shard.and_then(|shard| by_shard.get(shard.0 as usize)).map_or(&by_shard[..], std::slice::from_ref);
             let reached =

@@ -48,12 +48,21 @@ impl Layout {
     }
 
     /// Divides history among all nodes, however few shards its tenants use today. Shards of an epoch that does not
-    /// exist are mere ranges of hashes, which any head and block may overlap.
-    pub(super) fn spread_history(&mut self) {
+    /// exist are mere ranges of keys, which any head and block may overlap.
+    pub(super) fn spread_history(&mut self, is_by_key: bool) {
         if !self.tenants.iter().all(TenantMap::is_spread) {
             self.map.epoch = Epoch(u32::MAX.into());
-            self.tenants.fill(TenantMap { map: self.map, home: None, subset: None });
+            self.tenants.fill(TenantMap { map: self.map, is_by_key, ..TenantMap::default() });
         }
+    }
+
+    /// Gives each tenant's map its first `counts` splits. Returns `None` if `state` lacks some.
+    pub(super) fn with_splits(&self, state: &meta::State, tenants: &[TenantId], counts: &[u32]) -> Option<Self> {
+        let mut maps = self.tenants.clone();
+        for ((map, tenant), count) in maps.iter_mut().zip(tenants).zip(counts) {
+            map.splits = state.splits_of(self.map.epoch, tenant).get(..*count as usize)?.iter().cloned().collect();
+        }
+        Some(Self { map: self.map, tenants: maps })
     }
 
     /// The shards that have series of the tenants.
@@ -146,7 +155,7 @@ impl<'a> LocalShare<'a> {
             let outcome = evaluate(&self.subsets(piece));
             budget.set_held(held);
             match outcome {
-                // Series are spread by their hash, so the other pieces would not fit either.
+                // Series are spread by their key, so the other pieces would not fit either.
                 Err(e) if e.remedy() == Remedy::SmallerPieces && piece.halves(max_parts).len() > 1 => {
                     pieces = [piece].into_iter().chain(pieces).flat_map(|piece| piece.halves(max_parts)).collect();
                 }
@@ -183,9 +192,10 @@ impl<'a> LocalShare<'a> {
 
     fn subsets(&self, piece: Piece<'_>) -> Subsets {
         let (local, mut subsets) = (self.runtime.wait_for(self.source.local()), Subsets::new());
-        for (tenant, &map) in self.source.tenants().iter().zip(&self.layout.tenants) {
+        for (tenant, map) in self.source.tenants().iter().zip(&self.layout.tenants) {
             if piece.shards.iter().any(|shard| map.uses(*shard)) {
-                subsets.insert(tenant.clone(), local.restricted(ShardSubset::of(map, piece.shards, piece.part)));
+                subsets
+                    .insert(tenant.clone(), local.restricted(ShardSubset::of(map.clone(), piece.shards, piece.part)));
             }
         }
         subsets

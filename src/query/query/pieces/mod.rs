@@ -9,7 +9,7 @@
 //! 3. Each node evaluates its share piece by piece, and halves pieces that do not fit (`local`).
 //! 4. If the merged results do not fit either, `attempts` repeats all this in more parts, and then in `slices` of the steps.
 //!
-//! *Invariants:* each series is in exactly one piece, by its hash, also during a reshard. Any node can evaluate any
+//! *Invariants:* each series is in exactly one piece, by its shard key, also during a reshard. Any node can evaluate any
 //! piece, because it reads the heads that it lacks.
 //!
 //! *Not here:* what a piece computes, and merging (`promql::exec::divided`).

@@ -45,6 +45,8 @@ impl QueryEvaluator<'_> {
         let share = Share {
             source_tenants: self.source.source_tenants().iter().map(|tenant| tenant.as_str().to_owned()).collect(),
             homes: route.layout.tenants.iter().map(home_to_wire).collect(),
+            is_by_key: route.layout.tenants.iter().any(|map| map.is_by_key),
+            splits: route.layout.tenants.iter().map(|map| map.splits.len() as u32).collect(),
             filter: self
                 .active
                 .budget
@@ -119,6 +121,8 @@ impl Request {
         let source_tenants = share.iter().flat_map(|share| &share.source_tenants).map(|name| TenantId::new(name));
         let map = ShardMap { epoch: Epoch(request.epoch), shards: *shards };
         let tenants = share.iter().flat_map(|share| &share.homes).map(|home| home_from_wire(map, *home));
+        let is_by_key = share.is_some_and(|share| share.is_by_key);
+        let tenants = tenants.map(|map| Some(TenantMap { is_by_key, ..map? }));
         let filter = share.and_then(|share| share.filter.as_ref()).map(|filter| {
             let parts = filter.parts.iter().map(|part| part.matchers.iter().map(matcher_from_wire).collect());
             LabelFilter::of(parts.collect::<Result<Vec<_>, String>>()?.into_iter()).map(Arc::new)
@@ -173,8 +177,9 @@ fn home_to_wire(map: &TenantMap) -> i32 {
 
 fn home_from_wire(map: ShardMap, home: i32) -> Option<TenantMap> {
     if home >= -1 {
-        return Some(TenantMap { map, home: u32::try_from(home).ok().map(ShardId), subset: None });
+        return Some(TenantMap { map, home: u32::try_from(home).ok().map(ShardId), ..TenantMap::default() });
     }
     let (width, offset) = (home.unsigned_abs().checked_div(map.shards)?, home.unsigned_abs() % map.shards);
-    (2..map.shards).contains(&width).then_some(TenantMap { map, home: None, subset: Some(Subset { width, offset }) })
+    let subset = Some(Subset { width, offset });
+    (2..map.shards).contains(&width).then(|| TenantMap { map, subset, ..TenantMap::default() })
 }

@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 
 use super::local::LocalShare;
 use super::request::{Request, VERSION};
+use crate::env::work::WaitFor;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::cold::CollectTree;
 use crate::peers::{Peers, failed};
@@ -111,6 +112,12 @@ impl QueryEvaluator<'_> {
         if layout.tenants.len() != source.tenants().len() || shards.iter().any(|shard| shard.0 >= layout.map.shards) {
             return Err(invalid("the shards of the request do not fit its tenants and its shard map"));
         }
+        if share.splits.iter().any(|count| *count > 0) {
+            // The barrier brings meta up to date.
+            runtime.wait_for(source.local());
+        }
+        let layout = layout.with_splits(&source.querier.meta.current(), source.tenants(), &share.splits);
+        let layout = &layout.ok_or_else(|| Error::new(Kind::Unavailable, "this node lacks the query's shard map"))?;
         timer.next();
         if share.is_estimated {
             *engine =

@@ -131,7 +131,7 @@ impl QueryEvaluator<'_> {
             false => Estimate::default(),
         };
         if estimate.is_historical && estimate.samples.iter().sum::<u64>() / samples_per_node > 1 {
-            layout.spread_history();
+            layout.spread_history(state.protocol_level() >= protocol::SPLITS);
         }
         Ok(Route { layout, has_peers, samples_per_node, estimate, head_series: Vec::new() })
     }

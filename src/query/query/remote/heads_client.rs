@@ -76,6 +76,7 @@ pub(crate) struct RemotePart<'b> {
     /// The version of the tenant's last delete that the shard has applied.
     pub(crate) last_delete: u64,
     pub(crate) sealed: bool,
+    pub(crate) splits: u32,
     pub(crate) head: Head,
     _charge_guard: ChargeGuard<'b>,
 }
@@ -249,8 +250,8 @@ impl RemoteHeads {
         }
         let truncated = || retryable(Kind::Unavailable, "the stream ended in the middle of the response");
         let (head, floors) = reader.finish().zip(floors).ok_or_else(truncated)?;
-        let HeadFloors { flushed, table_version, last_delete, sealed } = floors;
-        Ok(RemotePart { group, flushed, table_version, last_delete, sealed, head, _charge_guard: charge_guard })
+        let HeadFloors { flushed, table_version, last_delete, sealed, splits } = floors;
+        Ok(RemotePart { group, flushed, table_version, last_delete, sealed, splits, head, _charge_guard: charge_guard })
     }
 }
 
@@ -316,7 +317,7 @@ fn classify_failure(node: NodeId, group: GroupId, failure: &crate::proto::v1::Fa
         // The query exceeded its own limit or that node's budget, so it is not retried on another replica.
         Wire::Limited => RemoteReadError::Fatal(Error::new(Kind::Limited, failure.message.clone())),
         // This node built the request, so a rejection is an internal error.
-        Wire::Invalid | Wire::StaleEpoch => {
+        Wire::Invalid | Wire::StaleEpoch | Wire::Split => {
             let message = format!("node {node} rejected the read of {}: {}", group.name(), failure.message);
             RemoteReadError::Fatal(Error::new(Kind::Internal, message))
         }

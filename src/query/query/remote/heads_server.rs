@@ -117,7 +117,8 @@ fn extract(shard: &Shard, query: &DecodedHeadQuery, budget: QueryBudget) -> Resu
         let ledger = &locked.0.ledger;
         let table_version = ledger.tables.get(query.tenant.as_str()).copied();
         let last_delete = ledger.last_delete(&query.tenant).version;
-        (part, HeadFloors { flushed: ledger.flushed, table_version, last_delete, sealed: ledger.sealed })
+        let (sealed, splits) = (ledger.sealed, ledger.split_count(&query.tenant));
+        (part, HeadFloors { flushed: ledger.flushed, table_version, last_delete, sealed, splits })
     };
     // A cancelled regex matcher returns unreliable matches.
     budget.check()?;

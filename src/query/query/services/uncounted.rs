@@ -22,7 +22,9 @@ use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::model::hours::{Aggregates, Summary, whole_hours};
 use crate::model::labels::series_hash;
 use crate::model::time::{HOUR_MS, format_time};
-use crate::model::{Batch, BatchBuilder, Columns, HistogramRow, SampleRow, SeriesRow, TenantId, TimeRange, is_stale};
+use crate::model::{
+    Batch, BatchBuilder, Columns, HistogramRow, SampleRow, SeriesHashes, SeriesRow, TenantId, TimeRange, is_stale,
+};
 use crate::promql::source::SelectRequest;
 use crate::query::error::storage_error;
 use crate::query::frontend::Queries;
@@ -190,7 +192,8 @@ impl StoredReader {
                 continue;
             }
             let (block, charge) = (self.querier.blocks.open_lazily(rollup).await?, Charge::new(&budget, false));
-            let (is_wanted, admit) = (|hash: u64| times.contains_key(&hash), |bytes: usize| charge.add(bytes));
+            let (is_wanted, admit) =
+                (|it: SeriesHashes| times.contains_key(&it.hash), |bytes: usize| charge.add(bytes));
             let rows = block.select(&matchers, range, &is_wanted, &admit).await.map_err(storage_error)?;
             for series in block.fetch_hours(&rows, selection, &admit).await.map_err(storage_error)? {
                 let (times, mut hours) = (&times[&series.hash], Vec::new());

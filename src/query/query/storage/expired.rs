@@ -15,7 +15,7 @@ use crate::block::HourSelection;
 use crate::error::Error;
 use crate::model::hours::{Aggregates, MIN_DENSE_SAMPLES, Summary, TAIL_MS, ceil_hour, whole_hours};
 use crate::model::time::HOUR_MS;
-use crate::model::{Columns, Labels, Matcher, TimeRange, TimeRanges};
+use crate::model::{Columns, Labels, Matcher, SeriesHashes, TimeRange, TimeRanges};
 use crate::query::error::storage_error;
 use crate::query::jobs::budget::QueryBudget;
 use crate::query::jobs::charge::Charge;
@@ -63,7 +63,7 @@ impl TableBlocks {
                 (self.raw_spans(readers, matchers, range, &spans_charge).await?, readers.open_lazily(rollup).await?);
             let has_raw = |hash: u64, times| raw.get(&hash).is_some_and(|spans| spans.covers(times));
             let selection = HourSelection { samples: range.into(), aggregates: Aggregates::default() };
-            let may_have_lost = |hash: u64| !has_raw(hash, range);
+            let may_have_lost = |series: SeriesHashes| !has_raw(series.hash, range);
             let mut candidates = reader.cursor(matchers).await.map_err(storage_error)?;
             while candidates.remaining() > 0 && until < span.map(|span| span.end) {
                 let (ids, charge) = (candidates.take_ids(BATCH_SERIES), Charge::new(budget, false));

@@ -83,6 +83,8 @@ pub(in crate::query) struct HeadRead<T> {
     pub(in crate::query) last_delete: u64,
     /// Whether the shard has stopped accepting writes.
     sealed: bool,
+    /// How often the shard has split for the tenant.
+    splits: u32,
     pub(in crate::query) found: T,
 }
 
@@ -99,6 +101,7 @@ impl<T> HeadRead<T> {
             table_version: part.table_version,
             last_delete: part.last_delete,
             sealed: part.sealed,
+            splits: part.splits,
             found: from_head(&mut HeadReader::new(&mut &part.head, tenant), &[]),
         }
     }
@@ -109,7 +112,16 @@ impl<T> HeadRead<T> {
         from_head: &mut impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
     ) -> Self {
         let found = from_head(&mut HeadReader::new(&mut head.read(), query.tenant), query.matchers);
-        Self { group: GroupId::ALERTING, flushed: 0, table_version: None, last_delete: 0, sealed: false, found }
+        let group = GroupId::ALERTING;
+        Self { group, flushed: 0, table_version: None, last_delete: 0, sealed: false, splits: 0, found }
+    }
+
+    /// Whether the shard is sealed or has split, and `state` lacks the shards that its series go to.
+    fn has_unknown_successors(&self, state: &meta::State, tenant: &TenantId) -> bool {
+        shard_of_group(self.group).is_some_and(|(epoch, shard)| {
+            (self.sealed && epoch == state.shard_map.epoch)
+                || self.splits as usize > state.splits_of(epoch, tenant).of_shard(shard).count()
+        })
     }
 
     pub(in crate::query) fn epoch(&self) -> u64 {
@@ -165,7 +177,7 @@ impl LocalShards {
 
     /// Restricts reads to some partitions.
     pub(in crate::query) fn restricted(&self, subset: ShardSubset) -> Self {
-        let is_wanted = |(epoch, shard)| epoch != subset.epoch() || subset.has(shard);
+        let is_wanted = |(epoch, shard)| epoch != subset.epoch() || subset.may_overlap(shard);
         let is_wanted_replica = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);
         let shards = self.shards.iter().filter(is_wanted_replica).cloned().collect();
         Self {
@@ -324,14 +336,13 @@ impl Querier {
                 table_version: ledger.tables.get(query.tenant.as_str()).copied(),
                 last_delete: ledger.last_delete(query.tenant).version,
                 sealed: ledger.sealed,
+                splits: ledger.split_count(query.tenant),
                 found: value,
             });
         }
         found.extend(parts.map(|part| HeadRead::of_part(part, query.tenant, &mut from_head)));
         found.extend(local.stranded.as_ref().map(|head| HeadRead::of_stranded(head, query, &mut from_head)));
-        // If a shard of the newest known epoch is sealed, a later epoch exists whose heads this read has missed.
-        let newest_epoch = state.shard_map.epoch.0;
-        if !local.is_meta_current && found.iter().any(|head| head.sealed && head.epoch() == newest_epoch) {
+        if !local.is_meta_current && found.iter().any(|head| head.has_unknown_successors(&state, query.tenant)) {
             let message = "this node has not learnt of the cluster's newest shards, and meta is unavailable";
             let error = Error::new(Kind::Unavailable, message);
             if !local.skip_unavailable(&error) {

@@ -4,15 +4,16 @@
 //! *Terms:* an epoch is *live* while its shards' heads may hold samples. A `TenantMap` is an epoch's shard map (its
 //! field `map`) and the shards that the tenant uses.
 //!
-//! *Invariants:* within a tenant, labels alone determine a series' partition. While two epochs are live, all series
+//! *Invariants:* in a tenant's map, labels alone determine a series' partition. While two epochs are live, all series
 //! are in partition 0, because a series may then be in a shard of each epoch.
 
 use crate::meta::{self, TenantMap, shard_of_group};
 use crate::model::labels::{series_hash_seeded, tenant_seed};
-use crate::model::{Epoch, Labels, ShardId, TenantId};
+use crate::model::{Epoch, Labels, SeriesHashes, ShardId, TenantId};
 use crate::raft::GroupId;
+use crate::store::catalog::Block;
 
-/// One of `count` parts of a shard's series. It goes by the low bits of their hashes, and shards go by the high ones.
+/// One of `count` parts of a shard's series. It goes by the low bits of their keys, and shards go by the high ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::query) struct HashPart {
     pub index: u64,
@@ -47,25 +48,41 @@ impl ShardSubset {
         self.map.map.epoch
     }
 
-    /// Whether the head of `group` may have selected series. A shard of another epoch has another range of hashes.
+    /// Whether the head of `group` may have selected series.
     pub(in crate::query) fn overlaps(&self, state: &meta::State, group: GroupId, tenant: &TenantId) -> bool {
         let Some((epoch, shard)) = shard_of_group(group) else { return true };
         if epoch == self.epoch() {
-            return self.has(shard);
+            return self.may_overlap(shard);
         }
+        // A shard of another epoch has another range.
         let other = state.epochs.iter().find(|map| map.epoch == epoch).map(|map| state.tenant_map(*map, tenant));
-        let Some(other) = other.filter(|other| other.is_spread() && self.map.is_spread()) else { return true };
-        let [own, others, at] = [self.map.map.shards, other.map.shards, shard.0].map(u64::from);
-        (at * own / others..((at + 1) * own).div_ceil(others)).any(|shard| self.has(ShardId(shard as u32)))
+        let Some(other) = other else { return true };
+        if !self.map.is_by_key && !other.is_by_key && other.is_spread() && self.map.is_spread() {
+            let [own, others, at] = [self.map.map.shards, other.map.shards, shard.0].map(u64::from);
+            return (at * own / others..((at + 1) * own).div_ceil(others)).any(|shard| self.has(ShardId(shard as u32)));
+        }
+        let mut own = self.map.map.ids().filter(|own| self.has(*own)).filter_map(|own| self.map.keys_of(own));
+        other.keys_of(shard).is_some_and(|keys| own.any(|own| own.start() <= keys.end() && keys.start() <= own.end()))
     }
 
-    pub(in crate::query) fn has(&self, shard: ShardId) -> bool {
+    /// Likewise for a shard of the subset's epoch. One that the map lacks may come from a later split of any other.
+    pub(in crate::query) fn may_overlap(&self, shard: ShardId) -> bool {
+        self.has(shard) || !self.map.uses(shard)
+    }
+
+    /// Whether a block is the flush of another shard, and so has no selected series.
+    pub(in crate::query) fn rules_out(&self, Block { tags, .. }: &Block) -> bool {
+        let precedes_split = |shard| self.map.splits.of_shard(shard).any(|split| tags.sequence <= split.flushed);
+        tags.epoch == Some(self.epoch()) && tags.shard.is_some_and(|it| !self.may_overlap(it) && !precedes_split(it))
+    }
+
+    fn has(&self, shard: ShardId) -> bool {
         self.is_selected.get(shard.0 as usize) == Some(&true)
     }
 
-    /// Whether a series hash is selected.
-    pub(in crate::query) fn has_hash(&self, hash: u64) -> bool {
-        self.has(self.map.shard_of(hash)) && (self.part.count == 1 || hash % self.part.count == self.part.index)
+    pub(in crate::query) fn has_series(&self, series: SeriesHashes) -> bool {
+        let is_in_part = || self.part.count == 1 || u64::from(series.key.0) % self.part.count == self.part.index;
+        self.has(self.map.shard_of(series)) && is_in_part()
     }
 }
 
@@ -76,7 +93,7 @@ pub(in crate::query) fn sole_shard_map(state: &meta::State, tenant: &TenantId) -
 }
 
 /// Maps a tenant's series to partitions. Without a shard map, all are in partition 0.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(in crate::query) struct Partitioner {
     map: Option<TenantMap>,
     seed: u64,
@@ -89,7 +106,8 @@ impl Partitioner {
 
     /// Returns the partition of a series.
     pub(in crate::query) fn of(&self, labels: &Labels) -> u32 {
-        self.of_hash(self.hash_of(labels))
+        let shard_of = |map: &TenantMap| map.shard_of_labels(self.hash_of(labels), labels.canonical());
+        self.map.as_ref().map_or(0, |map| shard_of(map).0)
     }
 
     /// Returns the series hash.
@@ -97,8 +115,8 @@ impl Partitioner {
         series_hash_seeded(self.seed, labels.canonical())
     }
 
-    /// Returns the partition of the series with this series hash.
-    pub(in crate::query) fn of_hash(&self, hash: u64) -> u32 {
-        self.map.map_or(0, |map| map.shard_of(hash).0)
+    /// Like [`Self::of`], if the hashes are known.
+    pub(in crate::query) fn of_hashes(&self, series: SeriesHashes) -> u32 {
+        self.map.as_ref().map_or(0, |map| map.shard_of(series).0)
     }
 }

@@ -30,7 +30,7 @@ use crate::error::{Error, Kind};
 use crate::head::HeadSeries;
 use crate::model::hours::{Aggregates, TAIL_MS, ceil_hour, is_in_tail, whole_hours};
 use crate::model::time::{DAY_MS, HOUR_MS, format_time};
-use crate::model::{Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
+use crate::model::{Labels, Matcher, SampleSelection, SeriesHashes, TimeRange, TimeRanges};
 use crate::promql::plan::HoursRequest;
 use crate::promql::plan::estimated::EstimateRequest;
 use crate::query::error::storage_error;
@@ -446,9 +446,9 @@ impl BlockSelector<'_> {
         self.local.is_some_and(|local| local.skip_unavailable(e))
     }
 
-    /// Whether a series hash belongs to the shards that the query reads.
-    pub(in crate::query) fn is_wanted(&self, hash: u64) -> bool {
-        self.local.and_then(|local| local.subset.as_ref()).is_none_or(|subset| subset.has_hash(hash))
+    /// Whether a series belongs to the shards that the query reads.
+    pub(in crate::query) fn is_wanted(&self, series: SeriesHashes) -> bool {
+        self.local.and_then(|local| local.subset.as_ref()).is_none_or(|subset| subset.has_series(series))
     }
 
     /// Notes on the data that is missing so far, given the time that [`BlockSelector::plan`] returned.

@@ -121,8 +121,11 @@ impl Querier {
         // A range that `max_query_lookback` has clipped may begin within an hour, so it is read as samples.
         let has_whole_hours = range == request.sight.range || matches!(mode, ReadMode::Estimated(_));
         let mode = if has_whole_hours { blocks.mode_for(mode) } else { mode.without_hours() };
-        let map =
-            local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current(), tenant));
+        let map = local
+            .subset
+            .as_ref()
+            .map(|subset| subset.map.clone())
+            .or_else(|| sole_shard_map(&self.meta.current(), tenant));
         let partitioner = Partitioner::new(map, tenant);
         if mode.has_hours() || !has_distinct_series(&heads, &blocks) {
             let (readers, bucket) = (&self.blocks, self.tables.bucket().store());
@@ -146,7 +149,7 @@ impl Querier {
         // The series of a remote head have other ids in each read.
         let series = if let Some(cached) = cached.filter(|_| heads.iter().all(|head| local.has(head.group))) {
             let heads = heads.into_iter().map(|head| head.found).collect::<Result<_, _>>()?;
-            cached.into_sorted(heads, |hash| partitioner.of_hash(hash))
+            cached.into_sorted(heads, |series| partitioner.of_hashes(series))
         } else if matches!(order, SeriesOrder::Labels) {
             SeriesCollector::with_heads(with_epochs(heads)?).into_series(|labels| partitioner.of(labels))
         } else {
@@ -169,7 +172,7 @@ impl Querier {
             SeriesOrder::Unlabelled => Some(&[][..]),
         };
         let mut labels = labels.filter(|_| !self.has_blocks_from(query.tenant, selection.range.start));
-        let is_wanted = |hash: u64| local.subset.as_ref().is_none_or(|subset| subset.has_hash(hash));
+        let is_wanted = |series| local.subset.as_ref().is_none_or(|subset| subset.has_series(series));
         let max_series = if let Delivery::UpTo { head_series, .. } = options.delivery { head_series } else { u64::MAX };
         loop {
             let (mut charges, mut charged_bytes, mut position) = (BatchedCharge::new(budget), 0, 0);
@@ -231,7 +234,7 @@ impl Querier {
         let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
         let is_needed = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
             // Skip shards outside the requested partitions; their flush floors were not read.
-            Some((epoch, shard)) if local.subset.as_ref().is_some_and(|o| o.epoch() == epoch && !o.has(shard)) => false,
+            _ if local.subset.as_ref().is_some_and(|subset| subset.rules_out(block)) => false,
             Some((epoch, shard)) => {
                 floors.get(&shard_group(epoch, shard)).is_none_or(|floor| block.tags.sequence <= *floor)
             }

@@ -22,9 +22,10 @@ use super::select::{SelectOptions, SeriesOrder};
 use crate::env::LongLock;
 use crate::error::{Error, Kind};
 use crate::head::HeadReader;
+use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::LockedShard;
 use crate::meta::shard_group;
-use crate::model::{Matcher, ORIGINAL_TENANT_LABEL, TenantId};
+use crate::model::{Matcher, ORIGINAL_TENANT_LABEL, ShardId, TenantId};
 use crate::promql::batches::{BatchSource, Delivery, SelectKind, Selected};
 use crate::promql::exec::divided::Read;
 use crate::promql::plan::HoursRequest;
@@ -214,20 +215,23 @@ impl TenantSource {
         Ok(selected)
     }
 
-    /// Estimates the series of a request in all heads. They are spread by their hash, so one local head stands for all.
+    /// Estimates the series of a request in all heads. One local head stands for all that have not split.
     pub(in crate::query) fn head_series(&self, request: &SelectRequest, narrowing: &[Matcher]) -> u64 {
         let (state, mut series) = (self.querier.meta.current(), 0);
         for Branch { tenant, matchers, .. } in self.branches(request) {
             let matchers = cancellable(&[&matchers, narrowing].concat(), &self.budget);
-            for map in state.epochs.iter().map(|map| state.tenant_map(*map, &tenant)) {
-                let groups =
-                    || map.map.ids().filter(|shard| map.uses(*shard)).map(|shard| shard_group(map.map.epoch, shard));
-                let Some(shard) = groups().find_map(|group| self.querier.shards.get(group)) else { continue };
+            let count = |shard: Arc<Shard>| {
                 let mut locked = LockedShard(shard.state.lock_read());
-                if locked.0.head.windows().iter().any(|window| window.min_t <= request.sight.range.end) {
-                    series +=
-                        HeadReader::new(&mut locked, &tenant).series_ids(&matchers).len() * groups().count() as u64;
-                }
+                let is_read = locked.0.head.windows().iter().any(|window| window.min_t <= request.sight.range.end);
+                if is_read { HeadReader::new(&mut locked, &tenant).series_ids(&matchers).len() } else { 0 }
+            };
+            for map in state.epochs.iter().map(|map| state.tenant_map(*map, &tenant)) {
+                let local = |shard: &ShardId| self.querier.shards.get(shard_group(map.map.epoch, *shard));
+                let (split, others): (Vec<_>, Vec<_>) = (map.map.ids().filter(|shard| map.uses(*shard)))
+                    .partition(|shard| map.splits.of_shard(*shard).next().is_some());
+                let in_split = Vec::from_iter(split.iter().filter_map(local).map(count));
+                let typical = others.iter().find_map(local).map(count).or(in_split.last().copied()).unwrap_or(0);
+                series += in_split.iter().sum::<u64>() + typical * (u64::from(map.width()) - in_split.len() as u64);
             }
         }
         series

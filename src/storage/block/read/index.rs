@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use smallvec::SmallVec;
 
@@ -16,7 +16,7 @@ use super::pieces::Piece;
 use crate::block::parquet::columns::{Column, ColumnReader, Integers, NULL, Texts, Values};
 use crate::model::labels::{series_hash_seeded, tenant_seed};
 use crate::model::work_limit;
-use crate::model::{Labels, METRIC_NAME, Matcher, TimeRange};
+use crate::model::{Labels, METRIC_NAME, Matcher, SeriesHashes, ShardKey, TimeRange};
 
 /// Some series of a block. A *row* is a position in the group.
 pub(crate) struct SeriesGroup {
@@ -30,6 +30,8 @@ pub(crate) struct SeriesGroup {
     min_ts: Column<Integers>,
     max_ts: Column<Integers>,
     hashes: Hashes,
+    /// Each is computed when it is first needed, and 0 until then. `None` if all follow from the hashes.
+    keys: Option<OnceLock<Box<[AtomicU32]>>>,
 }
 
 enum Hashes {
@@ -50,7 +52,7 @@ impl SeriesGroup {
         if !ids.clone().all(|id| stored_ids.at(id - ids.start) == i64::from(id)) {
             return Err("series_id is not the row number".into());
         }
-        let mut promoted = vec![(METRIC_NAME.into(), reader.required("metric")?)];
+        let mut promoted = vec![(METRIC_NAME.into(), reader.required::<Texts>("metric")?)];
         for column in columns {
             if let Some(name) = column.strip_prefix("l_") {
                 promoted.extend(reader.optional(column)?.map(|values| (Box::<str>::from(name), values)));
@@ -62,9 +64,12 @@ impl SeriesGroup {
             (false, Some(tenant)) => Hashes::Derived(tenant_seed(tenant), OnceLock::new()),
             (false, None) => return Err("file has neither series_hash nor a tenant name".into()),
         };
-        let (names, values) = (reader.lists("labels", 0)?, reader.lists("labels", 1)?);
+        let (names, values): (Column<Texts>, _) = (reader.lists("labels", 0)?, reader.lists("labels", 1)?);
         let (min_ts, max_ts) = (reader.required("min_ts")?, reader.required("max_ts")?);
-        let group = Self { ids: ids.clone().collect(), promoted, names, values, min_ts, max_ts, hashes };
+        let metrics = promoted.iter().filter(|(name, _)| **name == *METRIC_NAME).flat_map(|it| it.1.values.iter());
+        let labels = promoted.iter().map(|(name, _)| &**name).chain(names.values.iter());
+        let keys = ShardKey::may_be_shared(metrics, labels).then(OnceLock::new);
+        let group = Self { ids: ids.clone().collect(), promoted, names, values, min_ts, max_ts, hashes, keys };
         if group.has_valid_labels() {
             Ok(group)
         } else {
@@ -107,6 +112,7 @@ impl SeriesGroup {
                 Hashes::Stored(column) => Hashes::Stored(column.excerpt(rows)),
                 Hashes::Derived(seed, _) => Hashes::Derived(*seed, OnceLock::new()),
             },
+            keys: self.keys.as_ref().map(|_| OnceLock::new()),
         }
     }
 
@@ -130,6 +136,18 @@ impl SeriesGroup {
             known.store(series_hash_seeded(seed, labels.canonical()), Ordering::Relaxed);
         }
         known.load(Ordering::Relaxed)
+    }
+
+    /// Like [`Self::hash`], with the shard key.
+    pub(super) fn hashes(&self, row: u32, labels: &mut Option<Labels>) -> SeriesHashes {
+        let hash = self.hash(row, labels);
+        let Some(keys) = &self.keys else { return SeriesHashes::of_hash(hash) };
+        let known = &keys.get_or_init(|| self.rows().map(|_| AtomicU32::new(0)).collect())[row as usize];
+        if known.load(Ordering::Relaxed) == 0 {
+            let labels = labels.get_or_insert_with(|| self.labels(row));
+            known.store(ShardKey::of(hash, labels.canonical()).0, Ordering::Relaxed);
+        }
+        SeriesHashes { hash, key: ShardKey(known.load(Ordering::Relaxed)) }
     }
 
     pub(crate) fn labels(&self, row: u32) -> Labels {
@@ -253,7 +271,8 @@ impl Piece for SeriesGroup {
             Hashes::Derived(..) => self.ids.len() * size_of::<u64>(),
         };
         let labels = size_of_val(&self.promoted[..]) + promoted + self.names.heap_bytes() + self.values.heap_bytes();
-        labels + hashes + size_of_val(&self.ids[..]) + self.min_ts.heap_bytes() + self.max_ts.heap_bytes()
+        let ids_and_keys = size_of_val(&self.ids[..]) * (1 + usize::from(self.keys.is_some()));
+        labels + hashes + ids_and_keys + self.min_ts.heap_bytes() + self.max_ts.heap_bytes()
     }
 }
 

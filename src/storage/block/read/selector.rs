@@ -21,7 +21,7 @@ use super::series_file::{self, GroupVisitor};
 use super::tombstones::HiddenRows;
 use crate::block::Result;
 use crate::model::regexp::Pattern;
-use crate::model::{Labels, Matcher, TimeRange, TimeRanges};
+use crate::model::{Labels, Matcher, SeriesHashes, TimeRange, TimeRanges};
 
 /// The labels of so many series are built before their memory is charged.
 const ROWS_PER_ADMISSION: usize = 64;
@@ -151,14 +151,14 @@ impl OpenBlock {
         }
     }
 
-    /// Returns, in block order, the series that match, may have a visible sample in `range`, and have a `wanted` hash.
+    /// Returns, in block order, the series that match, may have a visible sample in `range`, and are `wanted`.
     /// `admit` receives the size of their labels, a few series at a time.
     #[metrolith_macros::boxed]
     pub async fn select(
         &self,
         matchers: &[Matcher],
         range: TimeRange,
-        wanted: &(dyn Fn(u64) -> bool + Sync),
+        wanted: &(dyn Fn(SeriesHashes) -> bool + Sync),
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<SeriesRow>> {
         let candidates = self.candidates(matchers).await?;
@@ -171,7 +171,7 @@ impl OpenBlock {
         ids: &[u32],
         matchers: &[Matcher],
         range: TimeRange,
-        wanted: &(dyn Fn(u64) -> bool + Sync),
+        wanted: &(dyn Fn(SeriesHashes) -> bool + Sync),
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<SeriesRow>> {
         self.select_among(&IdRuns::of_ids(ids), matchers, range, wanted, admit).await
@@ -182,7 +182,7 @@ impl OpenBlock {
         ids: &IdRuns,
         matchers: &[Matcher],
         range: TimeRange,
-        wanted: &(dyn Fn(u64) -> bool + Sync),
+        wanted: &(dyn Fn(SeriesHashes) -> bool + Sync),
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<SeriesRow>> {
         let mut found = Vec::new();
@@ -192,7 +192,7 @@ impl OpenBlock {
                 let from = found.len();
                 for &row in rows {
                     let mut labels = None;
-                    if wanted(group.hash(row, &mut labels)) {
+                    if wanted(group.hashes(row, &mut labels)) {
                         found.push(SeriesRow::with_labels(group, row, labels, &hidden));
                     }
                 }

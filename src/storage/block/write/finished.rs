@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::spool::Spool;
 use crate::block::{FileKind, StoredKind, Version};
-use crate::model::BlockName;
+use crate::model::{BlockName, ShardKey};
 
 /// The bytes that are read at a time to hash a file.
 const HASH_PART_BYTES: usize = 256 << 10;
@@ -27,6 +27,8 @@ pub struct FileBounds {
     pub metric: Option<(String, String)>,
     /// Smallest and largest series hash, compared as signed numbers. Set only for the series file.
     pub series_hash: Option<(i64, i64)>,
+    /// Smallest and largest shard key, likewise.
+    pub shard_keys: Option<(ShardKey, ShardKey)>,
     /// Number of floats, histograms or hourly summaries in the file; 0 in other kinds of file.
     pub samples: u64,
 }

@@ -21,7 +21,7 @@ use super::postings_writer::{PostingsLimits, PostingsWriter};
 use crate::block::FileBounds;
 use crate::block::schema::{FileKind, TENANT_KEY, file_schema};
 use crate::block::series::{self, SeriesFileRow};
-use crate::model::Labels;
+use crate::model::{Labels, ShardKey};
 
 /// Rows per row group of a series file of version 2. A block with a single group needs no postings.
 pub(in crate::block) const GROUP_ROWS: usize = 1024;
@@ -42,7 +42,7 @@ pub(crate) struct IndexEncoder {
 
 impl IndexEncoder {
     /// Adds the next series in block order.
-    pub(crate) fn push(&mut self, row: SeriesFileRow) -> Result<()> {
+    pub(crate) fn push(&mut self, row: SeriesFileRow, key: ShardKey) -> Result<()> {
         if self.recent.is_empty() {
             (self.bounds.min_ts, self.bounds.max_ts) = (row.min_ts, row.max_ts);
         } else if self.recent.len() == GROUP_ROWS {
@@ -57,6 +57,7 @@ impl IndexEncoder {
         let (bounds, hash, metric) = (&mut self.bounds, row.hash as i64, row.labels.metric());
         (bounds.min_ts, bounds.max_ts) = (bounds.min_ts.min(row.min_ts), bounds.max_ts.max(row.max_ts));
         bounds.series_hash = Some(bounds.series_hash.map_or((hash, hash), |(lo, hi)| (lo.min(hash), hi.max(hash))));
+        bounds.shard_keys = Some(bounds.shard_keys.map_or((key, key), |(lo, hi)| (lo.min(key), hi.max(key))));
         metric.clone_into(&mut bounds.metric.get_or_insert_with(|| (metric.to_owned(), String::new())).1);
         self.recent.push(row);
         Ok(())

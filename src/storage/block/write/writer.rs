@@ -39,7 +39,7 @@ use crate::block::timelines::Timelines;
 use crate::block::{Error, Result, StoredKind, Version, exemplars, slices};
 use crate::model::hours::Summary;
 use crate::model::labels::series_hash;
-use crate::model::{Columns, Exemplar, Labels};
+use crate::model::{Columns, Exemplar, Labels, ShardKey};
 
 /// A row group ends early once it holds this many values (samples plus histogram buckets), because readers decode an
 /// entire column of it at once.
@@ -92,8 +92,8 @@ pub struct BlockWriter {
 /// The row groups of a range of series.
 #[derive(Default)]
 struct BufferedRows {
-    /// The hash of each series.
-    hashes: Vec<u64>,
+    /// The shard key of each series.
+    keys: Vec<ShardKey>,
     samples: BTreeMap<RowKey, SampleRows>,
     histograms: BTreeMap<RowKey, HistogramRows>,
     hours: HourRows,
@@ -214,8 +214,9 @@ impl BlockWriter {
         let times = ends.flatten().copied().chain(input.exemplars.iter().map(|e| e.t));
         let times = times.chain(hours.iter().flat_map(|hour| [hour.first_t, hour.last_t]));
         let (min_ts, max_ts) = times.fold((i64::MAX, i64::MIN), |(lo, hi), t| (lo.min(t), hi.max(t)));
-        self.series.push(SeriesFileRow { labels: input.labels.clone(), hash: input.hash, min_ts, max_ts })?;
-        self.buffered.hashes.push(input.hash);
+        let key = ShardKey::of(input.hash, input.labels.canonical());
+        self.series.push(SeriesFileRow { labels: input.labels.clone(), hash: input.hash, min_ts, max_ts }, key)?;
+        self.buffered.keys.push(key);
         for exemplar in input.exemplars {
             self.exemplar_rows.push((id, exemplar.clone()));
             if self.exemplar_rows.len() >= self.limits.group_exemplars {
@@ -237,7 +238,7 @@ impl BlockWriter {
             Version::V1 => values + hours.len(),
             Version::V2 => longest_row.max(hours.len()),
         };
-        if buffered.hashes.len() >= self.options.row_group_rows
+        if buffered.keys.len() >= self.options.row_group_rows
             || buffered.values >= MAX_GROUP_VALUES
             || buffered.bytes() >= self.limits.buffered_bytes
         {
@@ -307,14 +308,14 @@ impl BlockWriter {
 
     /// Writes the buffered rows: one row group per slice, in time order.
     fn flush_row_groups(&mut self) -> EncodeResult<()> {
-        let BufferedRows { hashes, samples, histograms, mut hours, .. } = std::mem::take(&mut self.buffered);
+        let BufferedRows { keys, samples, histograms, mut hours, .. } = std::mem::take(&mut self.buffered);
         let (level, page_rows) = (self.options.level, self.options.page_rows);
-        self.retained_bytes += hashes.len() * RETAINED_SERIES_BYTES;
-        let (first_id, is_striped) = (self.series.len() - hashes.len(), self.files.version >= Version::V2);
-        let hash_of = |id: u32| hashes[id as usize - first_id];
+        self.retained_bytes += keys.len() * RETAINED_SERIES_BYTES;
+        let (first_id, is_striped) = (self.series.len() - keys.len(), self.files.version >= Version::V2);
+        let key_of = |id: u32| keys[id as usize - first_id];
         for mut rows in samples.into_values() {
             if is_striped {
-                rows.stripe(hash_of);
+                rows.stripe(key_of);
             }
             let output = self.files.get_or_create(&mut self.samples, FileKind::Samples, level)?;
             rows.write(&mut output.file, &self.name, page_rows)?;
@@ -331,7 +332,7 @@ impl BlockWriter {
         }
         if hours.rows.len() > 0 {
             if is_striped {
-                hours.stripe(hash_of);
+                hours.stripe(key_of);
             }
             let output = self.files.get_or_create(&mut self.hours, FileKind::Hours, level)?;
             hours.write(&mut output.file, &self.name)?;

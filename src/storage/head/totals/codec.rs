@@ -19,7 +19,7 @@ use crate::head::fields::{SectionError, take_text, take_u8, take_u64};
 use crate::head::ooo::OooValue;
 use crate::head::snapshot::{SectionTag, SnapshotSection};
 use crate::head::window::window_of;
-use crate::model::{Columns, Labels, TenantId};
+use crate::model::{Columns, Labels, SeriesHashes, ShardKey, TenantId};
 
 const FLOAT: u8 = 0;
 const HISTOGRAM: u8 = 1;
@@ -32,7 +32,7 @@ const PAGE_BYTES: usize = 1 << 20;
 /// A total with what is needed to find its shard.
 pub struct EncodedTotal {
     pub tenant: TenantId,
-    pub hash: u64,
+    pub series: SeriesHashes,
     pub bytes: Vec<u8>,
 }
 
@@ -41,6 +41,10 @@ pub struct EncodedTotal {
 pub struct DecodedTotals(pub(super) Vec<(TenantId, u64, Total)>);
 
 impl DecodedTotals {
+    pub fn keys(&self) -> impl Iterator<Item = (&TenantId, ShardKey)> {
+        self.0.iter().map(|(tenant, hash, total)| (tenant, ShardKey::of(*hash, total.labels.canonical())))
+    }
+
     /// Returns `None` if the bytes are malformed.
     #[inline]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
@@ -68,7 +72,8 @@ impl Head {
             let mut bytes = Vec::with_capacity(total.heap_bytes());
             self.push_total(&mut bytes, *key, total);
             (*cursor, page_bytes) = (Some(*key), page_bytes + bytes.len());
-            page.push(EncodedTotal { tenant: self.tenants[key.0 as usize].id.clone(), hash: key.1, bytes });
+            let series = SeriesHashes::new(key.1, total.labels.canonical());
+            page.push(EncodedTotal { tenant: self.tenants[key.0 as usize].id.clone(), series, bytes });
             if page_bytes >= PAGE_BYTES {
                 break;
             }

@@ -33,7 +33,7 @@ use super::core::Head;
 use super::ooo::OooValue;
 use crate::model::delta::DeltaInterval;
 use crate::model::time::DAY_MS;
-use crate::model::{HistogramRow, Labels, SampleRow, SeriesId, TenantId, TimeRange};
+use crate::model::{HistogramRow, Labels, SampleRow, SeriesId, ShardKey, TenantId, TimeRange};
 
 pub use codec::{DecodedTotals, EncodedTotal};
 use counted::CountedPoints;
@@ -146,6 +146,11 @@ pub struct Totals {
 }
 
 impl Totals {
+    pub(super) fn keys_of(&self, tenant: u32) -> impl Iterator<Item = ShardKey> {
+        let totals = self.by_series.range((tenant, 0)..=(tenant, u64::MAX));
+        totals.map(|((_, hash), total)| ShardKey::of(*hash, total.labels.canonical()))
+    }
+
     pub fn is_empty(&self) -> bool {
         self.by_series.is_empty()
     }

@@ -3,6 +3,7 @@
 mod cluster;
 mod data;
 mod disasters;
+mod explosion;
 mod growth;
 mod repairs;
 
@@ -59,7 +60,8 @@ pub(crate) const ALL: &[(&str, usize, Operation)] = &[
 ];
 
 /// Only scripts name these.
-const NEVER_DRAWN: &[(&str, usize, Operation)] = &[("late_recover", 0, disasters::late_recover)];
+const NEVER_DRAWN: &[(&str, usize, Operation)] =
+    &[("late_recover", 0, disasters::late_recover), ("explode", 0, explosion::explode)];
 
 pub(crate) fn named(name: &str) -> Operation {
     ALL.iter().chain(NEVER_DRAWN).find(|(known, ..)| *known == name).expect("no such operation").2

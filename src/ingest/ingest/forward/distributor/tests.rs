@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use super::*;
 use crate::env::SeededRng;
 use crate::env::clock::ManualClock;

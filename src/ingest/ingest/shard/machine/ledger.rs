@@ -1,12 +1,13 @@
-//! What a shard knows of its windows, flushes and deletes, and its encoding in a snapshot.
+//! What a shard knows of its windows, flushes, deletes and splits, and its encoding in a snapshot.
 //!
 //! *Not here:* the entries that change it (`machine`).
 
 use std::collections::BTreeMap;
 
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
-use crate::model::TenantId;
+use crate::meta::split::{Split, Splits};
 use crate::model::cold::CollectTree;
+use crate::model::{ShardKey, TenantId};
 
 /// A window that is closed and waits for its blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +36,9 @@ pub struct Ledger {
     pub sealed: bool,
     /// The last delete applied, by tenant.
     pub deletes: BTreeMap<String, AppliedDelete>,
+    /// The shard's own splits, by tenant.
+    #[doc(hidden)]
+    pub splits: BTreeMap<TenantId, Splits>,
 }
 
 /// The last delete of a tenant that a shard has applied.
@@ -52,10 +56,26 @@ impl Ledger {
         self.deletes.get(tenant.as_str()).copied().unwrap_or_default()
     }
 
+    /// Whether the shard may create a series. Only for a tenant with a split is its key asked for.
+    pub(crate) fn takes(&self, tenant: &TenantId, key: impl FnOnce() -> ShardKey) -> bool {
+        let Some(splits) = self.splits.get(tenant) else { return true };
+        let key = key();
+        splits.iter().all(|split| split.shard_of(key) == split.shard)
+    }
+
+    #[doc(hidden)]
+    pub fn split_count(&self, tenant: &TenantId) -> u32 {
+        self.splits.get(tenant).map_or(0, |splits| splits.len() as u32)
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
-        // The first byte is the format version. Write version 2 if there are no deletes, so that earlier releases can
-        // read it. Deletes are allowed only once no such release is left.
-        let mut out = vec![if self.deletes.is_empty() { 2 } else { 3 }];
+        // The oldest version that holds the ledger. Deletes and splits are allowed only once all nodes read theirs.
+        let version = match (self.deletes.is_empty(), self.splits.is_empty()) {
+            (true, true) => 2,
+            (false, true) => 3,
+            (_, false) => 4,
+        };
+        let mut out = vec![version];
         put_varint(&mut out, self.last_sequence);
         put_varint(&mut out, self.flushed);
         put_varint(&mut out, self.closed.len() as u64);
@@ -70,13 +90,22 @@ impl Ledger {
             put_varint(&mut out, *version);
         }
         out.push(u8::from(self.sealed));
-        if !self.deletes.is_empty() {
+        if version > 2 {
             put_varint(&mut out, self.deletes.len() as u64);
         }
         for (tenant, applied) in &self.deletes {
             put_str(&mut out, tenant);
             put_varint(&mut out, applied.version);
             put_varint(&mut out, applied.last_sequence);
+        }
+        if version > 3 {
+            put_varint(&mut out, self.splits.values().map(|splits| splits.len() as u64).sum());
+        }
+        for (tenant, splits) in &self.splits {
+            for split in splits.iter() {
+                put_str(&mut out, tenant.as_str());
+                split.encode(&mut out);
+            }
         }
         out
     }
@@ -85,7 +114,7 @@ impl Ledger {
     pub(super) fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), Malformed> {
         let mut r = ByteReader::new(bytes);
         let version = r.byte("ledger version")?;
-        if !(1..=3).contains(&version) {
+        if !(1..=4).contains(&version) {
             return Err(r.malformed("ledger version"));
         }
         let (last_sequence, flushed) = (r.varint("sequence")?, r.varint("sequence")?);
@@ -107,6 +136,11 @@ impl Ledger {
             Ok((tenant, AppliedDelete { version: r.varint("delete")?, last_sequence: r.varint("sequence")? }))
         };
         let deletes = (0..n).map(|_| delete(&mut r)).collect_tree::<Result<_, _>>()?;
-        Ok((Self { last_sequence, flushed, closed, tables, sealed, deletes }, r.rest()))
+        let mut splits = BTreeMap::<TenantId, Splits>::new();
+        for _ in 0..if version > 3 { r.count("splits")? } else { 0 } {
+            let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
+            splits.entry(tenant).or_default().add(Split::decode(&mut r)?.into());
+        }
+        Ok((Self { last_sequence, flushed, closed, tables, sealed, deletes, splits }, r.rest()))
     }
 }

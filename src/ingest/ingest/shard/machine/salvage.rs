@@ -24,6 +24,7 @@ use crate::ingest::shard::drop::fills_trash;
 use crate::ingest::shard::entry::{Command, Section};
 use crate::ingest::shard::metadata::MetadataCommand;
 use crate::ingest::shard::reply::RowRejection;
+use crate::ingest::shard::split::decode_split;
 use crate::ingest::shard::totals::TotalsCommand;
 use crate::model::SeriesId;
 use crate::raft::{SnapshotWriter, StateMachine};
@@ -73,6 +74,9 @@ impl SalvagedShard {
         if let Ok(Some(command)) = MetadataCommand::decode(entry) {
             command.apply(&mut self.state.write());
             return;
+        }
+        if let Ok(Some((tenant, split))) = decode_split(entry) {
+            return self.state.write().split(tenant, split);
         }
         let to_trash = fills_trash(entry);
         match Command::decode(entry) {

@@ -15,7 +15,7 @@ use super::SharedShard;
 use crate::env::{LongLock, long_work};
 use crate::head::{Capture, SnapshotFormat};
 use crate::ingest::shard::drop::decode_saved;
-use crate::ingest::shard::entry::{Command, SeriesRef};
+use crate::ingest::shard::entry::{Command, SPLIT, SeriesRef, VERSION};
 use crate::ingest::shard::outbox::decode_update;
 use crate::ingest::shard::totals::TotalsCommand;
 use crate::model::{SeriesId, TenantId};
@@ -47,7 +47,8 @@ impl RunningCapture {
 
     /// Captures what `entry` may change. Applying it reports malformed parts.
     pub(super) fn precede(&mut self, shared: &SharedShard, entry: &Bytes) {
-        let may_change_series = || decode_update(entry).is_none() && decode_saved(entry).is_none();
+        let may_change_series =
+            || decode_update(entry).is_none() && decode_saved(entry).is_none() && !entry.starts_with(&[VERSION, SPLIT]);
         let Some(capture) = self.0.upgrade().filter(|_| may_change_series()) else { return };
         if let Ok(Some(TotalsCommand::Repeat { now_ms })) = TotalsCommand::decode(entry) {
             let (state, mut capture) = (shared.lock_write(), capture.lock());
@@ -61,8 +62,7 @@ impl RunningCapture {
             for (hash, labels) in section.new_series().map_while(Result::ok) {
                 capture.preserve_labelled(&state.head, &tenant, hash, labels);
             }
-            let floats = section.floats().map_while(Result::ok).map(|(series, _)| series);
-            for series in floats.chain(section.histograms().map_while(Result::ok).map(|(series, _)| series)) {
+            for series in section.series() {
                 if let SeriesRef::Known(id) = series {
                     capture.preserve(&state.head, SeriesId(id));
                 }

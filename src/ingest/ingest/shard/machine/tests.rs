@@ -6,9 +6,11 @@ use super::*;
 use crate::head::HeadOptions;
 use crate::ingest::shard::entry::{SectionBuilder, append_entry, close_entry, flushed_entry, seal_entry};
 use crate::ingest::shard::reply::read_append_reply;
+use crate::ingest::shard::split::split_entry;
+use crate::meta::split::Split;
 use crate::model::labels::series_hash;
 use crate::model::time::WINDOW_MS;
-use crate::model::{Columns, ExemplarRow, Labels, Matcher, SampleRow, TimeRange};
+use crate::model::{Columns, ExemplarRow, Labels, Matcher, SampleRow, ShardId, TimeRange};
 
 const HOUR: i64 = 3_600_000;
 const TENANT: &str = "team-a";
@@ -271,5 +273,26 @@ fn entries_that_are_applied_between_its_slices_do_not_change_a_snapshot() {
         write(&mut out).unwrap();
         assert!(out.0 == expected, "change {number} entered the snapshot");
         assert!(snapshot_of(&mut m) != expected, "change {number} is none");
+    }
+}
+
+#[test]
+fn a_split_shard_keeps_its_series_and_creates_no_others_of_the_targets() {
+    let (tenant, (mut m, state)) = (TenantId::new(TENANT).unwrap(), machine());
+    // All keys go to another shard.
+    let split = Split { ranges: vec![(ShardKey(0), ShardId(1))], last_key: ShardKey::MAX, ..Split::default() };
+    append(&mut m, 1, Ok("known"), &[(HOUR, 1.0)]);
+    append(&mut m, 2, Ok("wait_sum"), &[(HOUR, 1.0)]);
+    m.apply(3, &golden("shard_split_1.bin", &split_entry(&tenant, &split)).into());
+    m.apply(4, &close_entry(0));
+    m.apply(5, &flushed_entry(1, &[]));
+    m.apply(6, &split_entry(&tenant, &split));
+    let (mut restored, _) = machine();
+    restored.restore(&mut &snapshot_of(&mut m)[..]).unwrap();
+    assert_eq!(state.read().ledger.split_count(&tenant), 1);
+    for m in [&mut m, &mut restored] {
+        let refused = ["known", "wait_count", "new"].map(|name| append(m, 7, Ok(name), &[(HOUR + 1, 1.0)]).refused);
+        assert_eq!(refused, [vec![], vec![], vec![(0, RowRejection::UnknownSeries)]]);
+        assert_eq!(budget_count(m), 2);
     }
 }

@@ -223,7 +223,7 @@ impl<'a> Input<'a> {
     async fn load(&mut self, selector: &BlockSelector<'a>, candidates: usize) -> Result<Option<()>, Error> {
         let Some(mut rest) = self.rest.as_ref().filter(|_| candidates > 0).cloned() else { return Ok(None) };
         let (ids, charge) = (rest.take_ids(candidates), Charge::new(selector.budget, false));
-        let (is_wanted, admit) = (|hash: u64| selector.is_wanted(hash), |bytes: usize| charge.add(bytes));
+        let (is_wanted, admit) = (|series| selector.is_wanted(series), |bytes: usize| charge.add(bytes));
         let load = self.block.rows(&ids, &selector.matchers, self.read.range(), &is_wanted, &admit);
         let rows = selector.observe(&self.read.block, 0, Box::pin(load.map_err(storage_error)), |_| 0).await?;
         drop(charge);
@@ -238,8 +238,8 @@ impl<'a> Input<'a> {
         max_rows: usize,
     ) -> Result<Option<()>, Error> {
         let charge = Charge::new(selector.budget, false);
-        let is_wanted = |hash: u64| {
-            let is_wanted = selector.is_wanted(hash);
+        let is_wanted = |series| {
+            let is_wanted = selector.is_wanted(series);
             // Most rows belong to other leaves, and all threads share the counter.
             if is_wanted {
                 count.fetch_add(1, Ordering::Relaxed);
