@@ -283,6 +283,11 @@ mod tests {
             }
             assert_eq!(map.width(), shards, "{map:?}");
             assert!(placed.iter().all(|(series, shard)| map.keys_of(*shard).unwrap().contains(&series.key)));
+            for shard in map.map.ids() {
+                // A mirror's shards wait for these, so they must not form a circle.
+                let first = map.splits.leading_to(shard).last().map_or(shard, |split| split.shard);
+                assert!(map.first_range_of(first).is_some() && map.splits.leading_to(first).next().is_none());
+            }
             for new in (1 << 40..).take(1000).map(series) {
                 assert!(map.own_keys(map.shard_of(new)).unwrap().contains(&new.key), "{map:?}");
             }

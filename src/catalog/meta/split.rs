@@ -44,11 +44,6 @@ impl Split {
         self.target_of(key).filter(|_| !self.kept.contains(&key)).unwrap_or(self.shard)
     }
 
-    /// Whether a key is in the range of a target.
-    pub fn passes_on(&self, key: ShardKey) -> bool {
-        self.target_of(key).is_some()
-    }
-
     #[inline]
     fn target_of(&self, key: ShardKey) -> Option<ShardId> {
         let (_, shard) = self.ranges[..self.ranges.partition_point(|(first, _)| *first <= key)].last()?;
@@ -58,7 +53,7 @@ impl Split {
     /// Adds those of `keys` that would go to a target.
     pub fn keep(&mut self, keys: impl IntoIterator<Item = ShardKey>) {
         for key in keys {
-            if self.passes_on(key) {
+            if self.target_of(key).is_some() {
                 self.kept.insert(key);
             }
         }
@@ -126,6 +121,15 @@ impl Splits {
 
     pub fn of_shard(&self, shard: ShardId) -> impl DoubleEndedIterator<Item = &Arc<Split>> {
         self.iter().filter(move |split| split.shard == shard)
+    }
+
+    /// The split that has a shard as its target, the one that has that split's shard as its target, and so on.
+    pub fn leading_to(&self, mut shard: ShardId) -> impl Iterator<Item = &Arc<Split>> {
+        self.iter().rev().filter(move |split| {
+            let is_parent = split.targets().any(|target| target == shard);
+            shard = if is_parent { split.shard } else { shard };
+            is_parent
+        })
     }
 
     pub fn has(&self, split: &Split) -> bool {

@@ -126,9 +126,20 @@ impl SpreadPlanner {
 
     /// An epoch creates every series again, and frees the former ones only once the bucket has their samples.
     fn has_room_for_epoch(&self, series: usize) -> bool {
-        let is_flushed = |shard: &Shard| shard.state.lock_read().ledger.closed.is_empty();
-        self.shards.memory.admit(series * HEAD_SERIES_BYTES, Need::Growth).is_ok()
-            && self.shards.all().iter().all(|shard| is_flushed(shard))
+        let (mut bytes, new_bytes) = (0, series * HEAD_SERIES_BYTES);
+        for shard in self.shards.all().iter() {
+            let state = shard.state.lock_read();
+            if !state.ledger.closed.is_empty() {
+                return false;
+            }
+            bytes += state.head.bytes();
+        }
+        let has_room = (bytes + new_bytes) as u64 <= self.config.head.max_memory_bytes.0
+            && self.shards.memory.admit(new_bytes, Need::Growth).is_ok();
+        if !has_room {
+            tracing::info!(new_bytes, "cannot move tenants between shards until the heads have more room");
+        }
+        has_room
     }
 
     async fn begin_epoch(&self, state: &State, widths: Widths, rng: &impl Rng) {

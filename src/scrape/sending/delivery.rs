@@ -29,7 +29,6 @@ use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::outbox::FINISHED;
 use crate::ingest::shard::propose::propose_on_leader;
 use crate::meta::shard_group;
-use crate::meta::split::Split;
 use crate::model::TenantId;
 use crate::raft::GroupId;
 
@@ -218,9 +217,10 @@ impl Delivery {
         let map = state.epochs.iter().find(|map| map.epoch == own.epoch);
         if let Some((map, tenant)) = map.zip(TenantId::new(&self.queue.tenant).ok()) {
             let map = state.tenant_map(*map, &tenant);
-            let first_key = *map.keys_of(own.id)?.start();
-            let has_led_here = |split: &&Arc<Split>| split.shard != own.id && split.passes_on(first_key);
-            for split in map.splits.iter().filter(has_led_here).filter(|split| split.queued_until > 0) {
+            if !map.uses(own.id) {
+                return None;
+            }
+            for split in map.splits.leading_to(own.id).filter(|split| split.queued_until > 0) {
                 let before = Sent { destination: destination.to_owned(), parcel: split.queued_until };
                 questions.insert(shard_group(own.epoch, split.shard), Change::AskBefore(before));
             }

@@ -296,14 +296,14 @@ fn undoing_a_delete_brings_back_the_value_that_had_won() {
 
 /// The tenant gains a shard between the two writes.
 #[test]
-fn a_second_value_in_a_new_epoch_loses() {
+fn a_second_value_after_a_split_loses() {
     let first = "268 write:9568 configure:3398 replace_disk:334 mirror:8459! write:2711! backfill:1191 write:2752";
     Outcome::of(&format!("{first} write:3683! backfill:5431 write:7650 tidy:1"), 0).assert_faultless();
 }
 
-/// The tenant gains shards while the node is down, so they have replicas on its lost disk.
+/// The tenant gains shards while the node is down.
 #[test]
-fn a_new_epoch_does_not_wait_for_a_lost_disk() {
+fn a_growing_tenant_does_not_wait_for_a_lost_disk() {
     Outcome::of("442 write:9568 configure:1774 write:7086 write:3558 mirror:2666 replace_disk:1835", 0)
         .assert_faultless();
 }
