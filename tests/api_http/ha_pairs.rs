@@ -117,3 +117,16 @@ async fn an_exporters_many_values_cost_no_series_and_leave_room_for_other_pairs(
     assert_eq!(stored(&node, "up", "eu", now + 2).await, 0);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_without_a_cluster_are_no_pair_although_their_exporters_have_one() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms() - 5000);
+    let node = start(dir.path()).await;
+    for site in ["eu", "us"] {
+        send(&node, "t", (site, site), "up: m:search", t).await;
+        send(&node, "t", (site, site), "n:search o:other", t).await;
+        assert_eq!(stored(&node, "t", site, t).await, 4, "{site}");
+    }
+    assert!(elections(&node, "t").await.is_empty());
+    node.stop().await;
+}

@@ -215,7 +215,7 @@ impl Ingest {
         late_before: &mut Option<i64>,
     ) -> Result<bool, IngestError> {
         let now = self.clock.now_ms();
-        keep_elected(&mut sent, tenant, limits, |_, _| true);
+        keep_elected(&mut sent, tenant, limits, |_, _| Some(true));
         let times = (self.clock.latest_ms(), self.expiry_time(limits, now));
         admit((&mut sent, LabelBounds::UNKNOWN), limits, times, &mut Rejections::default());
         let Some(newest) = sent.times().max() else { return Ok(false) };
@@ -330,7 +330,7 @@ fn apply_verdicts(
         let kept = batch.part_of(|row, s| is_kept(row, s.t), |row, h| is_kept(row, h.t), |row, e| is_kept(row, e.t));
         *batch = Batch { metadata: std::mem::take(&mut batch.metadata), ..kept };
     }
-    let is_kept = |cluster: &str, name: &str| !matches!(verdict(cluster, name), Some(HaVerdict::Standby(None)));
+    let is_kept = |cluster: &str, name: &str| Some(!matches!(verdict(cluster, name)?, HaVerdict::Standby(None)));
     keep_elected(batch, tenant, limits, is_kept);
     before.without(HaDropCounts::of(batch))
 }
@@ -376,14 +376,20 @@ fn replica_of<'a>(canonical: &'a str, limits: &Limits) -> Option<(&'a str, &'a s
     })
 }
 
-fn keep_elected(batch: &mut Batch, tenant: &TenantId, limits: &Limits, is_elected: impl Fn(&str, &str) -> bool) {
+/// Removes the replica label from the elected series, and drops the others. Those of no pair stay as they are.
+fn keep_elected(
+    batch: &mut Batch,
+    tenant: &TenantId,
+    limits: &Limits,
+    is_elected: impl Fn(&str, &str) -> Option<bool>,
+) {
     let seed = tenant_seed(tenant.as_str());
     let Batch { labels, series, .. } = batch;
     series.retain_mut(|row| {
         let canonical = &labels[row.labels.start as usize..row.labels.end as usize];
-        let Some((cluster, name)) = replica_of(canonical, limits) else { return true };
-        if !is_elected(cluster, name) {
-            return false;
+        let is_elected = replica_of(canonical, limits).and_then(|(cluster, name)| is_elected(cluster, name));
+        if is_elected != Some(true) {
+            return is_elected.is_none();
         }
         let mut stripped_labels = String::with_capacity(canonical.len());
         for (name, value) in LabelIter::over(canonical).filter(|(name, _)| *name != limits.ha_replica_label) {
@@ -429,7 +435,7 @@ mod tests {
             let (labels, samples) = (from..batch.labels.len() as u32, t as u32..t as u32 + 1);
             batch.series.push(SeriesRow { labels, hash: 0, samples, histograms: 0..0, exemplars: 0..0 });
         }
-        keep_elected(&mut batch, &tenant, &limits, |cluster, name| (cluster, name) != ("c", "b"));
+        keep_elected(&mut batch, &tenant, &limits, |cluster, name| Some((cluster, name) != ("c", "b")));
         let want = [labels_with(&[("cluster", "c")]), labels_with(&[("cluster", "d"), ("zone", "z")]), sent[3].clone()];
         let kept: Vec<_> = batch.series.iter().map(|row| (batch.labels_of(row), batch.samples_of(row)[0].t)).collect();
         assert_eq!(kept, [(want[0].canonical(), 0), (want[1].canonical(), 2), (want[2].canonical(), 3)]);

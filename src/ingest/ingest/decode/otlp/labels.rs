@@ -29,6 +29,24 @@ pub(super) struct Inherited {
     pub(super) made_up_instance: String,
 }
 
+impl Inherited {
+    /// Renames a point's `job` and `instance` as a scrape does, if the resource has other values for them.
+    pub(super) fn export_shadowed(&self, attributes: &mut [Attribute<'_>]) -> PointResult<()> {
+        for attribute in attributes {
+            let exported: &[u8] = match attribute.key {
+                b"job" => b"exported_job",
+                b"instance" => b"exported_instance",
+                _ => continue,
+            };
+            let value = attribute.value.to_text()?;
+            if LabelIter::over(&self.overrides).any(|(name, own)| name.as_bytes() == attribute.key && own != value) {
+                attribute.key = exported;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Appends a label to a list of [`Inherited`], unless its value is empty.
 pub(super) fn push_label(list: &mut String, name: &str, value: &str) {
     if !value.is_empty() {

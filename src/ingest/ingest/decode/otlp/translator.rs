@@ -168,7 +168,10 @@ impl<'a> Translator<'a> {
         if settings.promote_scope_metadata.unwrap_or(by_default) && (by_default || !name.is_empty()) {
             let overrides = &mut self.labels.inherited_mut().overrides;
             for attribute in &attributes {
-                promote(overrides, &format!("otel_scope_{}", utf8(attribute.key)?), attribute.value, settings)?;
+                let key = utf8(attribute.key)?;
+                let is_shadowed = by_default && ["name", "version", "schema_url"].contains(&key);
+                let prefix = if is_shadowed { "exported_otel_scope_" } else { "otel_scope_" };
+                promote(overrides, &format!("{prefix}{key}"), attribute.value, settings)?;
             }
             push_label(overrides, "otel_scope_name", utf8(name)?);
             push_label(overrides, "otel_scope_version", utf8(version)?);
@@ -243,22 +246,27 @@ impl<'a> Translator<'a> {
                 "a point has neither asDouble nor asInt; in JSON, write NaN as \"NaN\", not as null",
             );
         }
-        let value = point.value.unwrap_or(0.0);
+        let Inherited { defaults, overrides, made_up_instance } = self.labels.inherited();
+        rows.charge_merging(&at, defaults.len() + overrides.len() + made_up_instance.len())?;
+        if self.options.tells_senders_apart {
+            self.labels.inherited().export_shadowed(&mut point.attributes)?;
+        }
+        let (labels, value) = (self.labels.merge(&point.attributes, settings)?, point.value.unwrap_or(0.0));
+        // Relabelling may make the series of two points equal, and the second is then no retry.
+        let origin = match metric.temporality == Some(DELTA) && self.options.tells_senders_apart {
+            true => xxh3_64_with_seed(labels.canonical.as_bytes(), xxh3_64_with_seed(name.as_bytes(), self.origin)),
+            false => self.origin,
+        };
         let (t, start) = match metric.temporality {
             // Nothing was recorded, so there is nothing to add.
             Some(DELTA) if point.is_stale => return Ok(()),
             Some(DELTA) if !value.is_finite() || (metric.is_monotonic && value < 0.0) => {
                 return refuse("value", format!("a delta of {value} would spoil the total"));
             }
-            Some(DELTA) if self.options.marks_deltas => {
-                mark(delta_interval(point, self.origin), point, self.origin).to_row()
-            }
-            Some(DELTA) => delta_interval(point, self.origin).to_row(),
+            Some(DELTA) if self.options.marks_deltas => mark(delta_interval(point, origin), point, origin).to_row(),
+            Some(DELTA) => delta_interval(point, origin).to_row(),
             _ => (point.time_ms(), (point.start_ns / NANOS_PER_MS) as i64),
         };
-        let Inherited { defaults, overrides, made_up_instance } = self.labels.inherited();
-        rows.charge_merging(&at, defaults.len() + overrides.len() + made_up_instance.len())?;
-        let labels = self.labels.merge(&point.attributes, settings)?;
         let (common, before) =
             (Common { at, labels, t, start, is_stale: point.is_stale }, rows.builder.batch.series.len());
         match shape {
@@ -352,7 +360,7 @@ fn hash_of(attributes: &[Attribute<'_>]) -> u64 {
 }
 
 /// A shard takes a known interval for a retry. But two scopes or resources can share a series and report the same
-/// interval, so their hash moves the start within its millisecond. All nodes must agree on this, also across releases.
+/// interval, so their hash moves the start within its millisecond. All nodes of a protocol level must agree on this.
 fn delta_interval(point: &Point<'_>, origin: u64) -> DeltaInterval {
     let latest_ms = (point.time_ns / NANOS_PER_MS).saturating_sub(1);
     let earliest_ms = (latest_ms + 2).saturating_sub(DeltaInterval::MAX_LENGTH_NS / NANOS_PER_MS);

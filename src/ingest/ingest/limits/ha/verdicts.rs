@@ -5,6 +5,7 @@
 //!
 //! *Invariants:*
 //! - A sender that holds an election loses series only to a *twin*, which stands by in all elections that it holds.
+//! - A sender without a value of its own is of no pair, and its series get no verdict.
 //! - Unknown values take at most half of `limits.ha_max_clusters`, apart from one for each request whose sender holds no
 //!   election. The others follow their sender.
 //!
@@ -22,6 +23,9 @@ use crate::ingest::IngestError;
 use crate::ingest::write::Write;
 use crate::meta::protocol;
 use crate::model::{Batch, METRIC_NAME};
+
+/// Stands for the cluster label on an `up` that has none.
+const NO_VALUE: &str = "";
 
 /// What happens to the series that have the same cluster and replica labels.
 #[derive(Debug)]
@@ -94,11 +98,13 @@ fn parts_by_sender<'a>(batch: &'a Batch, limits: &Limits) -> Vec<(&'a str, Vec<P
     let mut by_labels = BTreeMap::<(&str, &str), Part<'a>>::new();
     for (index, row) in batch.series.iter().enumerate() {
         let labels = batch.labels_of(row);
-        let Some((value, name)) = replica_of(labels, limits) else { continue };
+        let is_up = || value_of(labels, METRIC_NAME) == Some("up");
+        let without_value = || Some((NO_VALUE, value_of(labels, &limits.ha_replica_label).filter(|_| is_up())?));
+        let Some((value, name)) = replica_of(labels, limits).or_else(without_value) else { continue };
         let sent = SentValue { value, is_on_up: false };
         let new = || Part { sent, rows: Vec::new(), verdict: None, has_lost: false };
         let part = by_labels.entry((name, value)).or_insert_with(new);
-        part.sent.is_on_up = part.sent.is_on_up || value_of(labels, METRIC_NAME) == Some("up");
+        part.sent.is_on_up = part.sent.is_on_up || is_up();
         part.rows.push(index);
     }
     let mut senders = Vec::<(&str, Vec<Part<'a>>)>::new();
@@ -114,8 +120,12 @@ fn parts_by_sender<'a>(batch: &'a Batch, limits: &Limits) -> Vec<(&'a str, Vec<P
 }
 
 impl Judge<'_> {
-    async fn judge_sender(&mut self, name: &str, parts: &mut [Part<'_>]) -> Result<(), IngestError> {
-        let Identity { own, is_unknown } = self.identify(name, parts);
+    async fn judge_sender(&mut self, name: &str, parts: &mut Vec<Part<'_>>) -> Result<(), IngestError> {
+        let Identity { mut own, is_unknown } = self.identify(name, parts);
+        parts.retain(|part| part.sent.value != NO_VALUE);
+        if own.remove(NO_VALUE) && own.is_empty() {
+            return Ok(());
+        }
         for part in parts.iter_mut().filter(|part| own.contains(part.sent.value)) {
             self.stand(name, part, max_clusters(self.limits)).await?;
         }

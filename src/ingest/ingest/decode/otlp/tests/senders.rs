@@ -54,3 +54,24 @@ fn labels_are_only_added_and_each_series_finds_its_target_info() {
     let without_scopes = Otlp { promote_scope_metadata: Some(false), ..Otlp::default() };
     assert!(!series_of(REQUEST, &without_scopes, true)[0].has("otel_scope_name"));
 }
+
+#[test]
+fn a_points_own_job_and_instance_are_kept_beside_those_of_its_resource() {
+    let resource = [("service.name", "a"), ("service.instance.id", "i")];
+    let of = |job: &str, instance: &str| {
+        point_labels(&resource, &[("job", job.into()), ("instance", instance.into())], &Otlp::default())
+    };
+    assert_eq!(of("a", "i"), "g{instance=i, job=a}");
+    assert_eq!(of("mail", "db"), "g{exported_instance=db, exported_job=mail, instance=i, job=a}");
+}
+
+#[test]
+fn equal_deltas_of_different_series_are_no_retries_once_a_label_is_dropped() {
+    let interval = |email: &str| {
+        let point = json!({"attributes": attributes(&[("email", email.into())]), "timeUnixNano": "5000000000"});
+        let request = gauge(&[], &[point]).replace(r#""gauge":{"#, r#""sum":{"aggregationTemporality":1,"#);
+        let settings = Otlp::default();
+        decode_with(&request, &Options { tells_senders_apart: true, ..options(&settings) }).unwrap().0.samples[0].start
+    };
+    assert!(interval("x") < 0 && interval("x") == interval("x") && interval("x") != interval("y"));
+}
