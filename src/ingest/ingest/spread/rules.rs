@@ -40,23 +40,26 @@ pub(super) struct Cluster {
 impl Cluster {
     /// The widths of the epoch that is due, if one is.
     pub(super) fn next_epoch(&self, peaks: &Sizes) -> Option<Widths> {
-        let widths = match self.series_per_shard {
-            0 => (self.widths.is_some() && self.epoch_age >= HOUR).then_some(None),
-            _ => self.narrowing(peaks),
+        let widths = (self.series_per_shard > 0).then(|| self.fitting_widths(peaks));
+        let is_due = match widths {
+            None => self.widths.is_some() && self.epoch_age >= HOUR,
+            Some(_) => self.epoch_age >= DAY && self.narrowing_pays(&widths, peaks),
         };
-        widths.or_else(|| self.divides_histograms.then(|| self.widths.clone())).filter(|_| self.live_epochs == 1)
+        (self.live_epochs == 1 && (is_due || self.divides_histograms)).then_some(widths)
     }
 
-    /// Takes shards from tenants, if that saves many files, or halves their number in a small cluster.
-    fn narrowing(&self, peaks: &Sizes) -> Option<Widths> {
+    fn fitting_widths(&self, peaks: &Sizes) -> BTreeMap<TenantId, u32> {
         let mut widths = self.widths.clone().unwrap_or_default();
         widths.extend(peaks.iter().map(|(tenant, size)| (tenant.clone(), self.width_for(*size))));
         widths.retain(|_, width| *width > 1);
+        widths
+    }
+
+    /// Whether `widths` save many files, or half of them in a small cluster.
+    fn narrowing_pays(&self, widths: &Widths, peaks: &Sizes) -> bool {
         let is_small = peaks.values().sum::<u64>() <= self.series_per_shard.saturating_mul(self.shards.into()) / 4;
-        let widths = Some(widths);
-        let [before, after] = [&self.widths, &widths].map(|widths| self.blocks(widths, peaks));
-        let pays = (is_small && 2 * after <= before) || before.saturating_sub(after) * FILES_PER_BLOCK >= MANY_FILES;
-        (after < before && pays && self.epoch_age >= DAY).then_some(widths)
+        let [before, after] = [&self.widths, widths].map(|widths| self.blocks(widths, peaks));
+        after < before && ((is_small && 2 * after <= before) || (before - after) * FILES_PER_BLOCK >= MANY_FILES)
     }
 
     fn width_in(&self, widths: &Widths, tenant: &TenantId) -> u32 {
@@ -132,11 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_that_divides_histograms_is_replaced_with_the_same_widths() {
-        let earlier = |live_epochs| Cluster { divides_histograms: true, live_epochs, ..cluster(listed(&[("a", 12)])) };
-        assert_eq!(
-            [1, 2].map(|epochs| narrowed(&earlier(epochs), &sizes(3_000_000, 1))),
-            [Some(earlier(1).widths), None]
-        );
+    fn an_epoch_that_divides_histograms_is_replaced_by_one_that_fits_the_tenants() {
+        let earlier = |live_epochs| Cluster { divides_histograms: true, live_epochs, ..cluster(None) };
+        let next = [1, 2].map(|epochs| narrowed(&earlier(epochs), &sizes(3_000_000, 1)));
+        assert_eq!(next, [Some(listed(&[("a", 12)])), None]);
     }
 }
