@@ -82,7 +82,7 @@ IN_PARTS = [
 
 def loaded(stack: contextlib.ExitStack, server: peers.Server, bodies: list[bytes]) -> Running:
     if server.kind == "metrolith":
-        # Flushes are held back, so the ended epochs of a growing tenant would never be emptied.
+        # Flushes are held back, so up to 0.3.0 the ended epochs of a growing tenant would never be emptied.
         flags = [*churn_servers.QUERY_FLAGS, "--query-max-bytes", MAX_BYTES, "--small-tenant-series", "0"]
         [process] = stack.enter_context(capacity.running(server, more_flags=flags))
         node = Running(process.url, process.child.pid, server, process.log.parent)

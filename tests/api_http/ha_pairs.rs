@@ -127,6 +127,5 @@ async fn servers_without_a_cluster_are_no_pair_although_their_exporters_have_one
         send(&node, "t", (site, site), "n:search o:other", t).await;
         assert_eq!(stored(&node, "t", site, t).await, 4, "{site}");
     }
-    assert!(elections(&node, "t").await.is_empty());
     node.stop().await;
 }

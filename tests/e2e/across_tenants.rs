@@ -1,8 +1,9 @@
-//! Queries across tenants in a cluster, where some tenants are spread over all shards and others are kept in one.
+//! Queries across tenants in a cluster, where one tenant has split its shard and the others are kept in one.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::support::cluster::Cluster;
 use crate::support::{now_ms, until};
@@ -27,18 +28,20 @@ async fn a_query_across_tenants_is_divided_among_nodes_and_gives_the_same_bits()
         assert!(status < 300, "{path}: {body}");
         body
     };
-    let write = async |t: i64| {
-        for (tenant, size) in tenants.iter().zip([200].into_iter().chain([40; 23])) {
+    let write = async |t: i64, large: i32| {
+        for (tenant, size) in tenants.iter().zip([large].into_iter().chain([40; 23])) {
             let lines = (0..size).map(|n| format!("m,n={n} value={} {t}\n", f64::from(n) / 7.0));
             post(tenant, "/write?precision=ms", lines.collect()).await;
         }
     };
-    write(t).await;
+    write(t, 200).await;
+    let cluster = RefCell::new(cluster);
     until("the large tenant to get more shards", Duration::from_secs(120), async || {
-        (cluster.status().await?["epochs"] == json!([{"epoch": 2, "shards": 12}])).then_some(())
+        (0..2).any(|n| cluster.borrow_mut().node(n).program.log().contains("split a shard")).then_some(())
     })
     .await;
-    write(t + 1000).await;
+    write(t, 400).await;
+    write(t + 1000, 400).await;
 
     let result = async |query: &str| {
         let body =
@@ -50,7 +53,7 @@ async fn a_query_across_tenants_is_divided_among_nodes_and_gives_the_same_bits()
         let metrics = api.get("/metrics").await.unwrap().1;
         metrics.lines().find(|line| line.contains("query_distributed_total{outcome=\"Merged\"}")).unwrap().to_owned()
     };
-    assert_eq!(result("sum(count_over_time(m[5m]))").await[0]["value"][1], (2 * (200 + 23 * 40)).to_string());
+    assert_eq!(result("sum(count_over_time(m[5m]))").await[0]["value"][1], (2 * (400 + 23 * 40)).to_string());
     for query in ["sum(sum_over_time(m[5m]))", "avg by(n)(m)", "count by(__tenant_id__)(m{__tenant_id__=~'t1.'})"] {
         // `or` needs all series in one place, so the receiving node aggregates them itself.
         let undivided = format!("{} or nothing)", query.strip_suffix(')').unwrap());
@@ -62,5 +65,5 @@ async fn a_query_across_tenants_is_divided_among_nodes_and_gives_the_same_bits()
         })
         .await;
     }
-    cluster.stop_all().await;
+    cluster.into_inner().stop_all().await;
 }
