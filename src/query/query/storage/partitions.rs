@@ -65,7 +65,7 @@ impl ShardSubset {
         other.keys_of(shard).is_some_and(|keys| own.any(|own| own.start() <= keys.end() && keys.start() <= own.end()))
     }
 
-    /// Likewise for a shard of the subset's epoch. One that the map lacks may come from a later split of any other.
+    /// Likewise for a shard of the subset's epoch. A later split may have added a shard that the map lacks.
     pub(in crate::query) fn may_overlap(&self, shard: ShardId) -> bool {
         self.has(shard) || !self.map.uses(shard)
     }
