@@ -56,7 +56,7 @@ use crate::raft::GroupId;
 /// Maximum [`Batch::weight`] sent to the shards in one append. A float sample weighs 1, a histogram more.
 const MAX_APPEND_WEIGHT: usize = 250_000;
 /// What a row may take in log entries and heads, if its series is new.
-const NEW_SERIES_BYTES: usize = 512;
+pub(super) const NEW_SERIES_BYTES: usize = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rows {

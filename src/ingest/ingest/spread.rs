@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::flush::lanes::{COPIES_OF_SAMPLES, SERIES_BYTES};
+use super::pipeline::NEW_SERIES_BYTES;
 use super::shard::ingester::Shard;
 use super::shard::registry::Shards;
 use crate::config::LiveConfig;
@@ -38,9 +39,6 @@ const FLUSH_MEMORY_DIVISOR: u64 = 4;
 const CHECK_INTERVAL_FACTOR: u32 = 4;
 /// How often the series of the node are counted. The tenants are checked early if these have grown by a tenth.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-
-/// What a series takes in a head, with its labels.
-const HEAD_SERIES_BYTES: usize = 512;
 
 /// Keeps the tenants' shards in proportion to their series.
 pub struct SpreadPlanner {
@@ -126,7 +124,7 @@ impl SpreadPlanner {
 
     /// An epoch creates every series again, and frees the former ones only once the bucket has their samples.
     fn has_room_for_epoch(&self, series: usize) -> bool {
-        let (mut bytes, new_bytes) = (0, series * HEAD_SERIES_BYTES);
+        let (mut bytes, new_bytes) = (0, series * NEW_SERIES_BYTES);
         for shard in self.shards.all().iter() {
             let state = shard.state.lock_read();
             if !state.ledger.closed.is_empty() {

@@ -135,6 +135,14 @@ mod tests {
     }
 
     #[test]
+    fn no_size_near_a_threshold_flaps() {
+        for size in (51_000..=150_000).step_by(1000) {
+            let settled = cluster(listed(&[("a", cluster(None).width_for(size))]));
+            assert_eq!(narrowed(&settled, &sizes(size * 2 / 3, 0)), None, "{size}");
+        }
+    }
+
+    #[test]
     fn an_epoch_that_divides_histograms_is_replaced_by_one_that_fits_the_tenants() {
         let earlier = |live_epochs| Cluster { divides_histograms: true, live_epochs, ..cluster(None) };
         let next = [1, 2].map(|epochs| narrowed(&earlier(epochs), &sizes(3_000_000, 1)));
