@@ -1,7 +1,7 @@
 //! Checks the shard entry decoder with arbitrary bytes.
 
 use metrolith::ingest::shard::entry::Command;
-use metrolith::ingest::shard::{apply_arbitrary_split, apply_arbitrary_totals, apply_arbitrary_update};
+use metrolith::ingest::shard::{apply_arbitrary_split, apply_arbitrary_totals, apply_arbitrary_update, decode_release};
 use metrolith::testkit::{apply_arbitrary_metadata, decode_arbitrary_saved};
 
 /// Checks that decoding never panics and yields no more rows than bytes. Returns whether the entry decoded.
@@ -12,6 +12,7 @@ pub fn shard_entry(data: &[u8]) -> bool {
         Err(_) => {
             return apply_arbitrary_totals(data)
                 || apply_arbitrary_split(data)
+                || matches!(decode_release(data), Ok(Some(_)))
                 || apply_arbitrary_update(data)
                 || apply_arbitrary_metadata(data)
                 || decode_arbitrary_saved(data);

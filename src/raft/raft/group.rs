@@ -100,6 +100,8 @@ pub(super) type ReadIndexResult = Result<u64, RaftError>;
 pub(crate) struct Barrier {
     waiting: Vec<oneshot::Sender<ReadIndexResult>>,
     running: bool,
+    /// The vote under which [`Group::catch_up`] last waited.
+    caught_up_under: Option<Vote>,
 }
 
 impl Group {
@@ -214,6 +216,16 @@ impl Group {
             spawn(async move { group.run_rounds().await });
         }
         receiver.await.unwrap_or_else(|_| Err(self.unavailable("group is stopping")))
+    }
+
+    /// Gives this replica some time to apply what earlier leaders committed, once for each leader.
+    pub async fn catch_up(&self, patience: Duration) {
+        let vote = Some(self.inner.server_metrics.borrow_watched().vote);
+        if self.inner.barrier.lock().caught_up_under != vote {
+            // Callers prefer a stale state to none.
+            drop(tokio::time::timeout(patience, self.read_index()).await);
+            self.inner.barrier.lock().caught_up_under = vote;
+        }
     }
 
     /// Runs rounds until no reader is waiting. A reader may only use a round that began after it arrived.

@@ -153,15 +153,20 @@ impl Head {
         self.tenant(tenant).is_some_and(|n| self.tenants[n.0 as usize].activity.retired.contains(hash))
     }
 
-    /// Whether the head has a series with this hash, or has recently retired one.
+    /// Whether the head has a series with this hash, or has recently retired one, even if that is released.
     #[doc(hidden)]
     pub fn knows_hash(&self, tenant: &TenantId, hash: u64) -> bool {
         let has_hash = |id| self.series_by_id(id).is_some_and(|series| series.hash == hash);
-        self.by_labels.find_exact(hash, has_hash).is_some() || self.is_recently_retired(tenant, hash)
+        self.by_labels.find_exact(hash, has_hash).is_some()
+            || self.tenant(tenant).is_some_and(|n| self.tenants[n.0 as usize].activity.retired.remembers(hash))
     }
 
-    /// Stops counting a series whose samples go to another head from now on.
-    pub fn release(&mut self, tenant: &TenantId, hash: u64) {
+    /// Stops counting series whose samples go to another head from now on.
+    pub fn release(&mut self, tenant: &TenantId, hashes: &[u64]) {
+        hashes.iter().for_each(|hash| self.release_one(tenant, *hash));
+    }
+
+    fn release_one(&mut self, tenant: &TenantId, hash: u64) {
         let has_hash = |id| self.series_by_id(id).is_some_and(|series| series.hash == hash);
         let slot = self.by_labels.find_exact(hash, has_hash).and_then(|id| self.ids.get(id));
         let Some(tenant) = self.tenant(tenant) else { return };

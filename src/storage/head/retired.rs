@@ -111,6 +111,12 @@ impl RetiredSeries {
         self.minutes.iter().any(|minute| minute.find(hash).is_some())
     }
 
+    /// Like [`RetiredSeries::contains`], also for a series that has returned.
+    pub(super) fn remembers(&self, hash: u64) -> bool {
+        let unflagged = |[a, b, c, d, e]: &HashPrefix| [*a, *b, *c, *d, e & !RETURNED];
+        self.minutes.iter().any(|minute| minute.hashes.binary_search_by_key(&key(hash), unflagged).is_ok())
+    }
+
     /// Keeps only the minutes that satisfy `is_recent` and still have a series that has not returned.
     pub(super) fn retain(&mut self, is_recent: impl Fn(u16) -> bool) {
         self.minutes.retain(|minute| is_recent(minute.last_sample_minute) && minute.unreturned_count > 0);

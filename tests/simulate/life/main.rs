@@ -322,6 +322,13 @@ fn growing_lives_refuse_no_active_series_and_keep_their_limits() {
     });
 }
 
+#[test]
+fn limits_hold_when_nodes_crash_during_a_reshard() {
+    for script in ["289 explode:289!", "557 grow:1 explode:557!", "569 grow:1 explode:569!"] {
+        Outcome::of(script, 0).assert_faultless();
+    }
+}
+
 fn on_all_cpus(work: impl Fn() + Sync) {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(&work))));

@@ -23,7 +23,7 @@ impl SeriesQuotas {
         if hashes.is_empty() {
             return hashes;
         }
-        let mut moved = self.shards.hand_over(tenant, &hashes, to);
+        let mut moved = self.shards.hand_over(tenant, &hashes, to, self.views.current().protocol_level());
         let request = QuotaRequest { tenant: tenant.to_string(), hashes, epoch: to.0, ..QuotaRequest::default() };
         let replies = self.poll(self.coordinators_of(tenant), request).await;
         moved.extend(replies.into_iter().flat_map(|(_, reply)| reply.moved));

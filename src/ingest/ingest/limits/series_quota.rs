@@ -155,6 +155,7 @@ impl SeriesQuotas {
     #[metrolith_macros::boxed]
     pub async fn handle(&self, request: QuotaRequest) -> QuotaReply {
         let Ok(tenant) = TenantId::new(&request.tenant) else { return QuotaReply::default() };
+        self.shards.catch_up().await;
         if request.node != 0 {
             let decision = self.decide(&tenant, &[demand(&request)], Some(&request)).await.pop().unwrap_or_default();
             return QuotaReply { granted: decision.series, admitted: decision.admitted, ..QuotaReply::default() };
@@ -169,7 +170,8 @@ impl SeriesQuotas {
         match poll.groups.is_empty() {
             true if poll.hashes.is_empty() => self.local_usage(tenant),
             true => {
-                let moved = self.shards.hand_over(tenant, &poll.hashes, Epoch(poll.epoch));
+                let level = self.views.current().protocol_level();
+                let moved = self.shards.hand_over(tenant, &poll.hashes, Epoch(poll.epoch), level);
                 QuotaReply { moved, ..QuotaReply::default() }
             }
             false => QuotaReply { groups: self.count_groups(tenant, &poll.groups), ..QuotaReply::default() },

@@ -37,6 +37,7 @@ pub(super) const TRASH_SAVED: u8 = 15;
 pub(super) const ADOPT_METADATA: u8 = 16;
 pub(super) const CLOSE_HISTORY: u8 = 17;
 pub(super) const SPLIT: u8 = 18;
+pub(super) const RELEASE: u8 = 19;
 
 /// The entry from which on a head carries exemplars (`head::carriers`). It has nothing to decode, and no [`Command`].
 pub(super) const CARRY_EXEMPLARS_ENTRY: &[u8] = &[VERSION, CARRY_EXEMPLARS];

@@ -144,9 +144,7 @@ impl Shard {
         let kind = rows.kind;
         if kind.has_deltas() {
             // The rows are retried all through a handover, and should not fill the log.
-            if self.state.lock_read().ledger.sealed {
-                return Err(self.sealed_error(kind));
-            }
+            self.check_open(kind)?;
         } else if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows.rows) {
             let request = IngestRequest { series_out_of_order_ms: None, ..request };
             let rows: Vec<u32> = (0..batch.series.len() as u32).collect();
@@ -173,6 +171,11 @@ impl Shard {
             0 => Ok(outcome),
             series => Err(IngestError::SeriesRetired { shard: self.id, series }),
         }
+    }
+
+    fn check_open(&self, kind: RowKind) -> Result<(), IngestError> {
+        let is_sealed = self.state.lock_read().ledger.sealed;
+        if is_sealed { Err(self.sealed_error(kind)) } else { Ok(()) }
     }
 
     /// The answer of a sealed shard. Delta rows must not reach the next epoch before their totals, so they are retried.
@@ -299,7 +302,12 @@ impl Shard {
         let reservation = match unknown.is_empty() {
             true => None,
             false => {
-                Some(Box::pin(reserve_new_series(self, request, &unknown, &mut section, &mut resolved, outcome)).await)
+                // A sealed shard has forgotten the series that have moved on, so it must not refuse them as new.
+                self.check_open(kind)?;
+                let reserve = reserve_new_series(self, request, &unknown, &mut section, &mut resolved, outcome);
+                let reservation = Box::pin(reserve).await;
+                self.check_open(kind)?;
+                Some(reservation)
             }
         };
         let sent = SentRows::put(request.batch, resolved, &mut section);

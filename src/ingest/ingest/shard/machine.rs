@@ -32,6 +32,7 @@ use super::entry::{CARRY_EXEMPLARS_ENTRY, Command, RowKind, Section, SeriesRef};
 use super::history;
 use super::metadata::MetadataCommand;
 use super::outbox::decode_update;
+use super::release::decode_release;
 use super::reply::{RowRejection, SectionReply, append_reply};
 use super::split::decode_split;
 use super::totals::TotalsCommand;
@@ -127,6 +128,10 @@ impl StateMachine for ShardMachine {
                 }
                 if let Some((tenant, split)) = decode_split(entry)? {
                     long_work::run(|| self.state.lock_write().split(tenant, split));
+                    return Ok(Bytes::new());
+                }
+                if let Some((tenant, hashes)) = decode_release(entry)? {
+                    self.state.lock_write().head.release(&tenant, &hashes);
                     return Ok(Bytes::new());
                 }
                 if let Some(end) = history::decode_close(entry).transpose()? {

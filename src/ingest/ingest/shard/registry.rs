@@ -7,24 +7,29 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use futures::future::join_all;
 use hashbrown::HashSet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::ingester::Shard;
 use super::machine::SharedShard;
-use crate::env::LongLock;
+use super::release::release_entry;
+use crate::env::{LongLock, work};
 use crate::ingest::stranded::StrandedHead;
 use crate::memory::Memory;
-use crate::meta::{self, ShardMap, shard_of_group};
+use crate::meta::{self, ShardMap, protocol, shard_of_group};
 use crate::model::{Epoch, TenantId};
 use crate::raft::GroupId;
 
 /// How many calls of [`Shards::age`] an earlier epoch is remembered for: at least the five minutes for which a head
 /// remembers a flushed series.
 const REMEMBERED_MINUTES: u8 = 7;
+/// Half of the time for which a quota coordinator waits for a count.
+const CATCH_UP_TIME: Duration = Duration::from_millis(250);
 
 /// The shards of this node; clones share them.
 #[derive(Clone, Default, metrolith_macros::SendSync)]
@@ -141,21 +146,35 @@ impl Shards {
         states
     }
 
+    /// Waits a moment for the replicas that have just started or changed their leader: they count too few series.
+    pub(crate) async fn catch_up(&self) {
+        join_all(self.all().iter().map(|shard| shard.group.catch_up(CATCH_UP_TIME))).await;
+    }
+
     /// Hands series over to a shard of the epoch `to`: earlier shards stop counting them. Returns those that they had.
-    pub(crate) fn hand_over(&self, tenant: &TenantId, hashes: &[u64], to: Epoch) -> Vec<u64> {
+    /// At the protocol `level` of splits, their leaders log it, so that it outlasts a restart.
+    pub(crate) fn hand_over(&self, tenant: &TenantId, hashes: &[u64], to: Epoch, level: u32) -> Vec<u64> {
         for (group, state) in self.counting_states() {
             // A follower may not have applied the seal yet, and a node of an earlier release names no epoch.
             let has_ended = shard_of_group(group).is_some_and(|(epoch, _)| epoch < to);
             let known = {
                 let state = state.lock_read();
                 let candidates = if has_ended || state.ledger.sealed { hashes } else { &[] };
-                Vec::from_iter(candidates.iter().filter(|hash| state.head.knows_hash(tenant, **hash)))
+                Vec::from_iter(candidates.iter().copied().filter(|hash| state.head.knows_hash(tenant, *hash)))
             };
             if !known.is_empty() {
                 // Before the head forgets them, so that a concurrent request finds them in one place.
                 self.earlier.lock().moved.extend(known.iter().copied());
-                let head = &mut state.lock_write().head;
-                known.into_iter().for_each(|hash| head.release(tenant, *hash));
+                state.lock_write().head.release(tenant, &known);
+                if let Some(shard) = self.get(group).filter(|it| it.group.is_leader() && level >= protocol::SPLITS) {
+                    let entry = release_entry(tenant, &known);
+                    // The write that moves the series does not wait for the log of the old shard.
+                    work::spawn(async move {
+                        if let Err(error) = shard.group.propose(entry).await {
+                            tracing::debug!(shard = %shard.id, %error, "cannot log the series that have moved");
+                        }
+                    });
+                }
             }
         }
         let earlier = self.earlier.lock();

@@ -28,6 +28,9 @@ pub(super) async fn reserve_new_series(
     let hash = |index: &u32| request.batch.series[*index as usize].hash;
     let is_history = section.kind == RowKind::History;
     let quotas = request.quotas.filter(|_| !is_history);
+    if let Some(quotas) = quotas {
+        quotas.shards.catch_up().await;
+    }
     // Series that a flush has just retired, or that come from an earlier epoch, are not new.
     let already_counted = &mut shard.recently_retired(request, unknown);
     let moved =

@@ -15,7 +15,7 @@ use super::SharedShard;
 use crate::env::{LongLock, long_work};
 use crate::head::{Capture, SnapshotFormat};
 use crate::ingest::shard::drop::decode_saved;
-use crate::ingest::shard::entry::{Command, SPLIT, SeriesRef, VERSION};
+use crate::ingest::shard::entry::{Command, RELEASE, SPLIT, SeriesRef, VERSION};
 use crate::ingest::shard::outbox::decode_update;
 use crate::ingest::shard::totals::TotalsCommand;
 use crate::model::{SeriesId, TenantId};
@@ -47,8 +47,11 @@ impl RunningCapture {
 
     /// Captures what `entry` may change. Applying it reports malformed parts.
     pub(super) fn precede(&mut self, shared: &SharedShard, entry: &Bytes) {
-        let may_change_series =
-            || decode_update(entry).is_none() && decode_saved(entry).is_none() && !entry.starts_with(&[VERSION, SPLIT]);
+        let may_change_series = || {
+            decode_update(entry).is_none()
+                && decode_saved(entry).is_none()
+                && !matches!(entry[..], [VERSION, SPLIT | RELEASE, ..])
+        };
         let Some(capture) = self.0.upgrade().filter(|_| may_change_series()) else { return };
         if let Ok(Some(TotalsCommand::Repeat { now_ms })) = TotalsCommand::decode(entry) {
             let (state, mut capture) = (shared.lock_write(), capture.lock());
