@@ -1,13 +1,13 @@
-//! `metrolith export`: writes the raw samples of a selector and range to a file or to TSDB blocks, and the rollups of
-//! expired ones to a second file.
+//! `metrolith export`: writes what a tenant has of some series to a table, or their raw samples to a file or to TSDB
+//! blocks and the rollups of expired ones to a second file.
 //!
-//! *Invariants:* the range is read in slices, whose length adapts to the data, so memory use does not grow with the
-//! range. A file gets its name only once it is complete.
+//! *Invariants:* whatever a format cannot hold is counted as a loss. A file gets its name only once it is complete.
 //!
-//! *Not here:* the formats (`transfer::export`).
+//! *Not here:* the formats (`transfer::export`, `table`), reading (`cli::reader`).
 
-mod reader;
 mod rollups;
+mod slices;
+mod table;
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -15,43 +15,46 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
+use tokio::runtime::Runtime;
 
 use super::bucket::BucketTables;
 use super::loss::LossArgs;
-use super::progress::Progress;
 use super::query::time;
-use super::server::{Refusal, RetryingClient, ServerArgs};
+use super::reader::Reader;
+use super::server::{RetryingClient, ServerArgs};
 use super::units;
 use crate::env::work::WaitFor;
 use crate::env::{Clock, SystemClock};
-use crate::model::time::{DAY_MS, HOUR_MS, WINDOW_MS};
-use crate::model::{Matcher, TimeRange};
+use crate::ingest::import::NewNames;
+use crate::model::time::HOUR_MS;
+use crate::model::{Matcher, TenantId, TimeRange};
 use crate::promql::parse_selector;
 use crate::query::Resolution;
-use crate::transfer::export::{self, Exporter, Format, Summary};
-use reader::Reader;
+use crate::query::lookups::export::scan::WholeSeries;
+use crate::transfer::export::{self, Exporter, Format};
 use rollups::RollupFile;
+pub(super) use table::METADATA_FILE;
+use table::TableExport;
 
 const EXAMPLES: &str = "\
 Examples:
+  # everything, for `metrolith import`, `metrolith query --bucket` or SQL
+  metrolith export --start 0 -o copy '{__name__=~\".+\"}'
   metrolith export --start -30d -o up.parquet 'up'
   metrolith export --start 2026-06-01T00:00:00Z --end 2026-07-01T00:00:00Z --format csv '{job=\"node\"}' > node.csv
   # blocks for Prometheus' data directory, read from the bucket alone
   metrolith export --bucket s3://metrics/prod --start -1y --format tsdb -o blocks '{__name__=~\".+\"}'
 
-Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds. If the format cannot hold some samples, the rest
-is written and the exit code is 1. History of which only rollups are left goes to a second file, which import reads.";
+Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds. Only a table holds everything. If another format
+leaves anything out, the rest is written and the exit code is 1. It puts the rollups of expired samples into a second file.";
 
-/// The time spans that one read may cover, each a multiple of the one before.
-const SLICE_LENGTHS_MS: [i64; 5] = [60_000, 600_000, WINDOW_MS, DAY_MS / 3, DAY_MS];
-/// A slice is the time span of one read. It takes the longest length that is expected to hold at most this many
-/// samples, judging by the previous slice.
-const TARGET_SAMPLES: i64 = 8_000_000;
 /// Samples younger than this may not have reached the bucket.
 const UNFLUSHED_MS: i64 = 3 * HOUR_MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ExportFormat {
+    /// A directory with a table like those in the bucket. It loses nothing
+    Table,
     /// One row per sample, with native histograms
     Parquet,
     /// One line per float sample
@@ -74,14 +77,14 @@ pub(super) struct Args {
     /// End of the range, inclusive
     #[arg(long, allow_hyphen_values = true, default_value = "now")]
     end: String,
-    /// File to write, or the directory for tsdb [default: standard output]
+    /// File to write, or the directory for table and tsdb [default: standard output]
     #[arg(long, short, value_name = "PATH")]
     output: Option<PathBuf>,
     /// File for the history of which only rollups are left, as gzipped JSON lines [default: PATH.rollups.jsonl.gz, or a
     /// file in the directory for tsdb]
     #[arg(long, value_name = "FILE")]
     rollups: Option<PathBuf>,
-    /// Output format [default: by the extension .parquet, .csv or .om]
+    /// Output format [default: by the extension .parquet, .csv or .om; table without an extension]
     #[arg(long, value_enum)]
     format: Option<ExportFormat>,
     /// Read this bucket instead of asking a node. It lacks the last three hours unless they were flushed
@@ -98,6 +101,49 @@ impl Args {
     fn output(&self) -> Option<&Path> {
         self.output.as_deref().filter(|path| *path != Path::new("-"))
     }
+
+    fn format(&self) -> anyhow::Result<ExportFormat> {
+        let extension = self.output().map(|path| path.extension().map(|it| it.to_string_lossy()));
+        Ok(match (self.format, extension.as_ref().map(Option::as_deref)) {
+            (Some(format), _) => format,
+            (None, Some(None)) => ExportFormat::Table,
+            (None, Some(Some("parquet"))) => ExportFormat::Parquet,
+            (None, Some(Some("csv"))) => ExportFormat::Csv,
+            (None, Some(Some("om" | "openmetrics"))) => ExportFormat::Openmetrics,
+            (None, _) => bail!("set --format, or an --output that is a directory or ends in .parquet, .csv or .om"),
+        })
+    }
+}
+
+/// What to export, and from where.
+#[derive(Clone, Copy)]
+struct Selection<'a> {
+    reader: &'a Reader<'a>,
+    selectors: &'a [Vec<Matcher>],
+    range: TimeRange,
+}
+
+/// What an export has read.
+#[derive(Default)]
+struct Counts {
+    samples: u64,
+    exemplars: u64,
+    hours: usize,
+    /// Metric families.
+    metadata: usize,
+    names: NewNames,
+}
+
+impl Counts {
+    fn add(&mut self, series: &WholeSeries) {
+        self.samples += series.samples.len() as u64;
+        self.exemplars += series.exemplars.len() as u64;
+        self.add_name(series.labels.metric());
+    }
+
+    fn add_name(&mut self, metric: &str) {
+        self.names.add(metric, metric);
+    }
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
@@ -110,47 +156,65 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     ensure!(!range.is_empty(), "--end is before --start");
     let selectors = args.selectors.iter().map(|text| parse_selector(text).with_context(|| format!("selector {text}")));
     let selectors = selectors.collect::<anyhow::Result<Vec<_>>>()?;
+    let client = RetryingClient::new(&args.server, &runtime)?;
     let reader = match &args.bucket {
         Some(url) => {
             let source = runtime.wait_for(async {
                 BucketTables::new(url)?.source(args.server.tenant.as_deref(), Resolution::Raw).await
             })?;
-            Reader::Bucket(Box::new(source), &runtime)
+            Reader::Table(Box::new(source), &runtime)
         }
-        None => Reader::Node(RetryingClient::new(&args.server, &runtime)?),
+        None => Reader::Node(&client, &runtime),
     };
-    let first = match reader.next_samples(&selectors, range) {
-        Err(e) if e.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == 404) => {
-            eprintln!("warning: this node cannot export rollups or skip empty days; upgrade it, or use --bucket");
-            None
-        }
-        first => Some(first?),
+    let (format, selection) = (args.format()?, Selection { reader: &reader, selectors: &selectors, range });
+    let is_hidden = reader.next_samples(&selectors, range)?.exceeds_lookback;
+    let mut losses = match format {
+        ExportFormat::Table => to_table(args, &selection, &runtime, now).map(|()| Vec::new())?,
+        _ => to_other_format(args, format, &selection)?,
     };
-    let rollup_path = rollups::target(args, range)?;
-    let (mut exporter, partial) = open(args)?;
-    let (rollup_file, mut losses) = (rollup_path.map(RollupFile::create).transpose()?, Vec::new());
-    if let Some(start) = first.as_ref().map_or(Some(range.start), |first| first.from_ms) {
-        copy(&reader, &selectors, TimeRange::new(start, range.end), first.is_some(), &mut *exporter)?;
-    }
-    if let Some(first) = first {
-        losses.extend(rollups::copy(&reader, &selectors, range, rollup_file)?);
-        let hidden = "left out the times before limits.max_query_lookback: start later, or use --bucket";
-        losses.extend(first.exceeds_lookback.then(|| hidden.to_owned()));
-    }
-    let summary = exporter.finish()?;
-    partial.map_or(Ok(()), PartialFile::complete)?;
-    let without = if args.bucket.is_some() { "exemplars" } else { "exemplars or start timestamps" };
-    eprintln!("exported {} samples in {}, without any {without}", summary.samples, units::bytes(summary.bytes));
-    for (what, n) in summary.left_out {
-        match Summary::is_loss(what) {
-            true => losses.push(format!("left out {n} {what}")),
-            false => eprintln!("warning: left out {n} {what}"),
-        }
-    }
+    let hidden = "left out the times before limits.max_query_lookback: start later, or use --bucket";
+    losses.extend(is_hidden.then(|| hidden.to_owned()));
     if args.bucket.is_some() && range.end > now - UNFLUSHED_MS {
         eprintln!("warning: the bucket lacks the last three hours unless the nodes have flushed them");
     }
     args.loss.check(&losses)
+}
+
+fn to_table(args: &Args, selection: &Selection<'_>, runtime: &Runtime, now: i64) -> anyhow::Result<()> {
+    let directory = args.output().context("--format table needs --output DIR")?;
+    ensure!(args.rollups.is_none(), "a table holds its rollups: leave out --rollups");
+    let tenant =
+        args.server.tenant.as_deref().map_or(Ok(TenantId::anonymous()), TenantId::new).map_err(anyhow::Error::msg)?;
+    let (counts, bytes) = TableExport::create(directory, &tenant, runtime, now)?.write(selection)?;
+    let Counts { samples, exemplars, hours, metadata, .. } = counts;
+    eprintln!(
+        "exported {samples} samples, {exemplars} exemplars, {hours} hourly rollups and the metadata of {metadata} metrics in {}",
+        units::bytes(bytes)
+    );
+    if args.bucket.is_some() {
+        eprintln!("warning: the bucket's tables have no metadata; an export from a node has it");
+    }
+    Ok(())
+}
+
+/// Returns the losses.
+fn to_other_format(args: &Args, format: ExportFormat, selection: &Selection<'_>) -> anyhow::Result<Vec<String>> {
+    let rollup_path = rollups::target(args, selection.range)?;
+    let (mut exporter, partial) = open(args, format)?;
+    let rollup_file = rollup_path.map(RollupFile::create).transpose()?;
+    let mut counts = slices::copy(selection, &mut *exporter)?;
+    let mut losses = Vec::from_iter(rollups::copy(selection, rollup_file, &mut counts)?);
+    let metadata = selection.reader.metadata()?.renamed(&counts.names).0.len() as u64;
+    let summary = exporter.finish()?;
+    partial.map_or(Ok(()), PartialFile::complete)?;
+    eprintln!("exported {} samples in {}", summary.samples, units::bytes(summary.bytes));
+    let left_out =
+        summary.left_out.into_iter().chain([("exemplars", counts.exemplars), ("metrics' metadata", metadata)]);
+    let left_out = Vec::from_iter(left_out.filter(|(_, n)| *n > 0).map(|(what, n)| format!("{n} {what}")));
+    losses.extend(
+        (!left_out.is_empty()).then(|| format!("left out {}, which --format table keeps", left_out.join(", "))),
+    );
+    Ok(losses)
 }
 
 /// A file under a temporary name, which is removed unless it is completed.
@@ -186,20 +250,20 @@ fn is_replaceable(path: &Path) -> bool {
     path.symlink_metadata().map_or(true, |existing| existing.is_file())
 }
 
-fn open(args: &Args) -> anyhow::Result<(Box<dyn Exporter>, Option<PartialFile>)> {
+fn open(args: &Args, format: ExportFormat) -> anyhow::Result<(Box<dyn Exporter>, Option<PartialFile>)> {
     let output = args.output();
-    let format = match (args.format, output.and_then(|path| path.extension()?.to_str())) {
-        (Some(ExportFormat::Tsdb), _) => {
+    let format = match format {
+        ExportFormat::Parquet => Format::Parquet,
+        ExportFormat::Csv => Format::Csv,
+        ExportFormat::Openmetrics => Format::OpenMetrics,
+        ExportFormat::Table => unreachable!("BUG: a table has no exporter"),
+        ExportFormat::Tsdb => {
             let directory = output.context("--format tsdb needs --output DIR")?;
             if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
                 eprintln!("warning: {} is not empty, and an import of it also reads what it has", directory.display());
             }
             return Ok((export::to_tsdb(directory)?, None));
         }
-        (Some(ExportFormat::Parquet), _) | (None, Some("parquet")) => Format::Parquet,
-        (Some(ExportFormat::Csv), _) | (None, Some("csv")) => Format::Csv,
-        (Some(ExportFormat::Openmetrics), _) | (None, Some("om" | "openmetrics")) => Format::OpenMetrics,
-        (None, _) => bail!("set --format, or an --output that ends in .parquet, .csv or .om"),
     };
     let Some(target) = output else {
         let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stdout());
@@ -210,47 +274,4 @@ fn open(args: &Args) -> anyhow::Result<(Box<dyn Exporter>, Option<PartialFile>)>
     let file = File::create(partial.as_ref().map_or(target, |partial| &partial.temporary));
     let file = file.with_context(|| format!("create {}", target.display()))?;
     Ok((export::to_stream(format, &target.display().to_string(), Box::new(BufWriter::new(file)))?, partial))
-}
-
-fn copy(
-    reader: &Reader<'_>,
-    selectors: &[Vec<Matcher>],
-    range: TimeRange,
-    can_skip: bool,
-    exporter: &mut dyn Exporter,
-) -> anyhow::Result<()> {
-    let (mut progress, mut start, mut longest_ms, mut total) = (Progress::new(), range.start, WINDOW_MS, 0);
-    while start <= range.end {
-        let length = SLICE_LENGTHS_MS.into_iter().rfind(|length| *length <= longest_ms).unwrap_or(SLICE_LENGTHS_MS[0]);
-        let slice = TimeRange::new(start, range.end.min(start - start.rem_euclid(length) + length - 1));
-        let series = match reader.read(selectors, slice) {
-            Err(e) if length > SLICE_LENGTHS_MS[0] && is_too_large(&e) => {
-                longest_ms = length - 1;
-                continue;
-            }
-            result => result?,
-        };
-        let samples: i64 = series.iter().map(|series| series.samples.len() as i64).sum();
-        if !series.is_empty() {
-            exporter.write(slice, &series)?;
-        }
-        longest_ms = (slice.end - slice.start + 1) * TARGET_SAMPLES / samples.max(1);
-        (start, total) = (slice.end + 1, total + samples);
-        if can_skip && samples == 0 && start <= range.end {
-            let Some(next) = reader.next_samples(selectors, TimeRange::new(start, range.end))?.from_ms else { break };
-            if next > start {
-                (start, longest_ms) = (next, WINDOW_MS);
-            }
-        }
-        let done = (start - range.start) as f64 / (range.end - range.start + 1) as f64;
-        progress.update(Some(done), || format!("{}, {total} samples", units::time(start)));
-    }
-    Ok(())
-}
-
-/// Whether the node refused a read for exceeding a limit, so that a shorter slice may succeed.
-fn is_too_large(error: &anyhow::Error) -> bool {
-    error
-        .downcast_ref::<Refusal>()
-        .is_some_and(|refusal| refusal.status == 422 || refusal.message.contains("sample limit"))
 }

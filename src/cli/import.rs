@@ -1,7 +1,7 @@
 //! `metrolith import`: converts other systems' data to blocks and adds them to a tenant's table.
 //!
-//! *Terms:* a *source* is a TSDB block, the gaps that one fills, some downsampled days, a write-ahead log, a file or a
-//! generated day. Each is imported in one commit, and is then *done*.
+//! *Terms:* a *source* is a TSDB block, the gaps that one fills, some downsampled days, a write-ahead log, a file, a
+//! day of an exported table or a generated day. Each is imported in one commit, and is then *done*.
 //! If data of it is left out, an empty import, its *loss mark*, records that for later runs. A later
 //! *completion mark* revokes it.
 //!
@@ -24,8 +24,11 @@ mod firing;
 mod generated;
 mod naming;
 mod overlap;
+pub(super) mod rename;
+mod retention;
 mod rollup_file;
 mod source;
+mod table;
 mod tsdb;
 mod uncounted;
 
@@ -60,7 +63,7 @@ Examples:
   # a Thanos bucket with two replicas of each Prometheus; one tenant of Mimir or Cortex
   metrolith import --replica-label prometheus_replica s3://thanos
   metrolith import --tenant team-1 s3://mimir-blocks/team-1
-  # rename or filter series on the way
+  # an export of Metrolith; rename or filter series on the way
   metrolith import --relabel rules.yml --dry-run exported/
   # files, plain or compressed with gzip or zstd
   metrolith import backfill.om export.jsonl.gz export.bin
@@ -84,7 +87,7 @@ enum FileFormat {
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// TSDB blocks, directories or buckets (s3://…, gs://…, az://…) that hold them, files, or the data
+    /// TSDB blocks, directories or buckets (s3://…, gs://…, az://…) that hold them, exported tables, files, or the data
     /// directories of stopped nodes
     #[arg(value_name = "SOURCE", required_unless_present = "generate")]
     sources: Vec<String>,
@@ -308,6 +311,10 @@ fn find_sources<'a>(
     let mut sources: Vec<Box<dyn ImportSource + 'a>> = Vec::new();
     for location in &args.sources {
         let path = Path::new(location.strip_prefix("file://").unwrap_or(location));
+        if table::is_table(path) {
+            sources.extend(table::sources(args, path, runtime).with_context(|| location.clone())?);
+            continue;
+        }
         let mut rollups = rollup_file::companions(path).with_context(|| location.clone())?;
         if location.contains("://") || path.is_dir() {
             let has_rollups = !rollups.is_empty();

@@ -5,7 +5,7 @@
 //! `rules` uses promtool's codes instead, and `compare` keeps 1 for differences.
 //!
 //! *Terms:*
-//! - *client command*: calls a running node over HTTP (`query`, `import`, `export`, `compare`, `load`, `cluster`,
+//! - *client command*: calls a running node over HTTP (`query`, `import`, `export`, `rename`, `compare`, `load`, `cluster`,
 //!   some of `rules`).
 //! - *offline command*: reads files or the bucket directly (`table`, `log`, `config`, `alertmanager`, the rest of
 //!   `rules`).
@@ -34,6 +34,7 @@ mod loss;
 mod ownership;
 mod progress;
 mod query;
+mod reader;
 mod ready;
 mod rules;
 mod serve;
@@ -77,8 +78,10 @@ enum Command {
     Query(query::Args),
     /// Import history from Prometheus, Thanos, Mimir, Cortex, VictoriaMetrics, OpenMetrics files or a stopped node
     Import(import::Args),
-    /// Export series to Parquet, CSV, OpenMetrics or Prometheus' TSDB blocks
+    /// Export series as a table that loses nothing, or to Parquet, CSV, OpenMetrics or Prometheus' TSDB blocks
     Export(export::Args),
+    /// Give series other labels or another tenant, with their history
+    Rename(import::rename::Args),
     /// Check a migration: compare series, samples, rules and dashboards with the old system
     Compare(compare::Args),
     /// Write generated series to a node and report throughput and latency
@@ -115,6 +118,7 @@ impl Cli {
             Command::Query(args) => query::run(args),
             Command::Import(args) => import::run(&args),
             Command::Export(args) => export::run(&args),
+            Command::Rename(args) => import::rename::run(&args),
             Command::Compare(args) => return compare::run(&args),
             Command::Load(args) => load::run(args),
             Command::Cluster(args) => cluster::run(args),
@@ -143,6 +147,7 @@ pub fn run() -> ExitCode {
             | Command::Cluster(_)
             | Command::Import(_)
             | Command::Export(_)
+            | Command::Rename(_)
             | Command::Backup(_)
             | Command::Restore(_)
             | Command::Table(_)

@@ -7,7 +7,7 @@
 //! *Not here:* the order of starting and stopping (`node`).
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -61,11 +61,9 @@ use crate::query::storage::blocks::BlockReaders;
 use crate::query::{self, HeadServer, Querier, Queries, QueryOptions, RemoteHeads};
 use crate::raft::{self, Host, HostOptions, Router};
 use crate::store::cache::{CacheConfig, CachedStore, DamageMetrics, Integrity};
-use crate::store::catalog::{TableRules, TableSchema};
+use crate::store::catalog::TableSchema;
 use crate::store::{self, Bucket, Tables};
 
-/// Version of the tables' columns, Delta protocol and properties.
-pub(super) const SCHEMA_VERSION: u32 = 4;
 /// The cache of decoded postings, series and footers gets `store.cache_memory_bytes` divided by this. The cache of
 /// fetched byte ranges gets the rest.
 const READER_CACHE_DIVISOR: u64 = 2;
@@ -320,15 +318,6 @@ impl Components {
         all.fold(window_ms(&self.config.limits), i64::max).min(MAX_LATE_WAIT_MS)
     }
 
-    pub(super) fn schema() -> TableSchema {
-        static SCHEMA: LazyLock<TableSchema> = LazyLock::new(|| {
-            let promoted: Vec<Arc<str>> = block::schema::DEFAULT_PROMOTED.map(Arc::from).to_vec();
-            let json = block::schema::delta_schema_json(&promoted).into();
-            TableSchema { version: SCHEMA_VERSION, json, rules: Some(TableRules::read_only()) }
-        });
-        SCHEMA.clone()
-    }
-
     pub(crate) fn ingest(&self, shards: Shards) -> Ingest {
         let config = &self.config;
         let flusher = Flusher {
@@ -336,7 +325,7 @@ impl Components {
             meta: self.meta.clone(),
             views: self.meta.views.clone(),
             bucket: self.bucket.clone(),
-            schema: Self::schema(),
+            schema: TableSchema::newest(),
             clock: Arc::clone(&self.clock),
             options: FlushOptions {
                 commit_piece_bytes: self.commit_piece_bytes,

@@ -31,6 +31,7 @@ use crate::query::Queries;
 use crate::query::remote::cache::CacheClient;
 use crate::query::storage::preload::Preloader;
 use crate::store::CachedStore;
+use crate::store::catalog::TableSchema;
 use crate::telemetry;
 
 /// The roles that serve requests.
@@ -167,7 +168,7 @@ impl Components {
             tables: Arc::clone(&self.tables),
             views: self.meta.views.clone(),
             propose: Arc::new(propose),
-            schema: Self::schema(),
+            schema: TableSchema::newest(),
             is_leader: Arc::new(move || group.is_leader()),
             backoff: self.copy_backoff,
             clock: Arc::clone(&self.clock),
@@ -189,7 +190,7 @@ impl Components {
 
     pub(crate) fn editor(&self) -> TableEditor {
         let (meta, tables, bucket) = (self.meta.clone(), Arc::clone(&self.tables), self.bucket.clone());
-        TableEditor { meta, tables, bucket, schema: Self::schema() }
+        TableEditor { meta, tables, bucket, schema: TableSchema::newest() }
     }
 
     fn compactor(

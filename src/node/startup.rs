@@ -32,7 +32,6 @@ use tonic::transport::server::{Router, TcpIncoming};
 
 use super::announce::REJOIN_HINT;
 use super::bootstrap::{self, JoinList};
-use super::components::SCHEMA_VERSION;
 use super::identity::NodeIdentity;
 use super::{PermanentFailure, amnesia, bucket, joining, trust};
 use crate::api::http::StartupRouter;
@@ -50,6 +49,7 @@ use crate::peers::{self, Peers};
 use crate::proto::v1::JoinRequest;
 use crate::raft::{Bootstrap, Group, Host, ReplicaId};
 use crate::recovery::versions;
+use crate::store::catalog::TableSchema;
 use crate::store::{self, Bucket, Tables};
 
 /// The id of the node that bootstraps a cluster.
@@ -250,7 +250,7 @@ pub(super) async fn bootstrap_cluster(
             versions::prepare_take_over(tables.bucket()).await.context("look through the archive in the bucket")?
         }
     };
-    let restored = match rebuild::restore(tables, SCHEMA_VERSION).await {
+    let restored = match rebuild::restore(tables, TableSchema::newest().version).await {
         // An operator must investigate first.
         Err(e @ store::Error::Foreign { .. }) => return Err(PermanentFailure(e.to_string()).into()),
         restored => restored.context("look for tables in the bucket")?,

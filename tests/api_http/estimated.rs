@@ -1,6 +1,7 @@
 //! Queries over times of which only rollups are left, and long queries whose steps are off the hour.
 
 mod against_raw;
+mod errors;
 mod rules;
 
 use std::path::Path;

@@ -1,10 +1,12 @@
 //! History moves in and out: `metrolith import` and `export` against real Prometheus and VictoriaMetrics, and the
 //! commands that read a bucket without a node.
 
+mod every_way;
 pub(crate) mod heads;
 mod losses;
 mod renaming;
 mod rollups;
+mod whole;
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

@@ -11,8 +11,11 @@ use arrow_array::types::{Float64Type, Int32Type, Int64Type};
 use arrow_array::{Array, RecordBatch};
 use metrolith::block::{BlockReader, BlockWriter, EncodedBlock, FileRef, SeriesInput, WriterOptions, order};
 use metrolith::head::{Head, HeadOptions};
+use metrolith::model::histogram::kept_samples;
+use metrolith::model::hours::summarise;
 use metrolith::model::labels::series_hash;
-use metrolith::model::time::window_start;
+use metrolith::model::spread::add_spreads;
+use metrolith::model::time::{DAY_MS, window_start};
 use metrolith::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
 use metrolith::testkit;
 use object_store::memory::InMemory;
@@ -165,4 +168,46 @@ fn a_head_holds_three_hours_of_real_scrapes_exactly_and_in_little_memory() {
     let per_series = head.bytes() / expected.len();
     println!("{} series of 720 samples: {per_series} bytes each, {as_appended} as appended", expected.len());
     assert!(per_series <= MAX_BYTES_PER_SERIES && per_series < as_appended, "{per_series} bytes per series");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn spreads_of_real_scrapes_are_small_and_give_percentiles() {
+    let Some(dir) = testkit::shared().map(|dir| dir.join("data")) else { return };
+    let (labels, mut whole) = (labels_by_id(&dir), BTreeMap::<i32, Columns>::new());
+    windows(&dir).into_values().flatten().for_each(|(id, samples)| whole.entry(id).or_default().append(&samples));
+    let options = WriterOptions::flush(BlockName("day".into())).spanning(DAY_MS).for_tenant(&TenantId::anonymous());
+    let rollup = |has_spreads| WriterOptions { has_spreads, ..options.clone() }.for_rollup(DAY_MS);
+    let mut writers = [options.clone(), rollup(false), rollup(true)].map(|options| BlockWriter::new(options).unwrap());
+    let mut errors = Vec::new();
+    for (labels, samples) in in_block_order(&labels, &whole) {
+        let (mut hours, hash) = (Vec::new(), series_hash("anonymous", labels.canonical()));
+        summarise(samples, &mut hours);
+        add_spreads(labels.metric(), samples, &mut hours);
+        let (raw, tails) = (SeriesInput { labels, hash, samples, exemplars: &[] }, kept_samples(samples, &hours));
+        writers[0].push(raw).unwrap();
+        writers[1..]
+            .iter_mut()
+            .for_each(|it| it.push_with_hours(SeriesInput { samples: &tails, ..raw }, &hours).unwrap());
+        for (hour, levels) in hours.iter().filter_map(|hour| Some((hour, hour.levels()?))) {
+            let mut values = samples.values[hour.rows(&samples.timestamps)].to_vec();
+            values.retain(|value| !metrolith::model::is_stale(*value));
+            values.sort_by(f64::total_cmp);
+            let by_rank = Vec::from_iter(
+                (0..).zip(levels).flat_map(|(level, count)| vec![f64::from(level) / 10.0; count as usize]),
+            );
+            let error = |percent: usize| {
+                let rank = (values.len() - 1) * percent / 100;
+                100.0 * (by_rank[rank] - (values[rank] - hour.min) / (hour.max - hour.min)).abs()
+            };
+            errors.extend([50, 95, 99].map(error).into_iter().filter(|_| !hour.sum.is_nan()));
+        }
+    }
+    let [raw, without, with] =
+        writers.map(|it| it.finish().unwrap().files.iter().map(|file| file.bytes.len()).sum::<usize>() as f64);
+    let (mean, worst) = (errors.iter().sum::<f64>() / errors.len() as f64, errors.iter().copied().fold(0.0, f64::max));
+    let [of_rollups, of_all] = [without, raw + without].map(|bytes| 100.0 * (with - without) / bytes);
+    println!("{} percentiles are off by {mean:.2} %, at worst {worst:.2} %", errors.len());
+    println!("spreads add {of_rollups:.1} % to the rollups, and {of_all:.1} % to all bytes");
+    assert!(worst <= 5.000_001 && of_all <= 10.0 && errors.len() > 30_000);
 }

@@ -226,6 +226,10 @@ pub const RULES_AFTER_MOVES: u32 = 15;
 #[doc(hidden)]
 pub const SPLITS: u32 = 15;
 
+/// Rollups keep the distribution of each hour, in a column of table schema 5.
+#[doc(hidden)]
+pub const SPREADS: u32 = 15;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

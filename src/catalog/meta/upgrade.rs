@@ -24,13 +24,17 @@ const TABLES_PER_COMMIT: usize = 100;
 
 /// The last schema before blocks of version 2.
 const SCHEMA_OF_BLOCK_VERSION_1: u32 = 3;
+const SCHEMA_WITHOUT_SPREADS: u32 = 4;
 
 /// The schema to commit with: the columns of `newest`, under the newest version that all nodes know. Version 1 has no
 /// table rules.
 pub fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
     let level = state.protocol_level();
-    if level >= protocol::BLOCK_VERSION_2 {
+    if level >= protocol::SPREADS {
         return newest.clone();
+    }
+    if level >= protocol::BLOCK_VERSION_2 {
+        return TableSchema { version: newest.version.min(SCHEMA_WITHOUT_SPREADS), ..newest.clone() };
     }
     if level >= protocol::TABLE_WRITER_FEATURE {
         return TableSchema { version: newest.version.min(SCHEMA_OF_BLOCK_VERSION_1), ..newest.clone() };

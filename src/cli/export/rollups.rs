@@ -14,14 +14,12 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::reader::Reader;
-use super::{Args, ExportFormat, PartialFile, is_replaceable};
+use super::{Args, Counts, ExportFormat, PartialFile, Selection, is_replaceable};
 use crate::block::rollup_line::RollupLine;
 use crate::cli::progress::Progress;
+use crate::cli::reader::Rollups;
 use crate::cli::units;
-use crate::model::matcher::all_match;
-use crate::model::{Matcher, TimeRange};
-use crate::query::lookups::export::Position;
+use crate::model::TimeRange;
 use crate::transfer::rollups::FILE_SUFFIX;
 
 /// Where the rollups go; `None` if the output is a stream and no file is named.
@@ -43,36 +41,29 @@ pub(super) fn target(args: &Args, range: TimeRange) -> anyhow::Result<Option<Pat
 
 /// Returns a description of the loss if there are rollups, but no `target`.
 pub(super) fn copy(
-    reader: &Reader<'_>,
-    selectors: &[Vec<Matcher>],
-    range: TimeRange,
+    Selection { reader, selectors, range }: &Selection<'_>,
     mut target: Option<RollupFile>,
+    counts: &mut Counts,
 ) -> anyhow::Result<Option<String>> {
-    let mut progress = Progress::new();
-    for (at, matchers) in selectors.iter().enumerate() {
-        let mut next = Some(Position::at(range.start));
-        while let Some(from) = next {
-            let mut page = reader.rollups(matchers, range, from).context("reading rollups")?;
-            next = page.next;
-            page.series
-                .retain(|line| !selectors[..at].iter().any(|earlier| all_match(earlier, line.labels().canonical())));
-            let Some(file) = &mut target else {
-                if page.series.is_empty() {
-                    continue;
-                }
-                return Ok(Some("left out history of which only rollups remain (--rollups FILE writes them)".into()));
-            };
-            let ends_period = next.is_none_or(|next| next.from_ms != from.from_ms);
-            let written = file.write(&page.series, page.is_restart, ends_period);
-            written.with_context(|| format!("write {}", file.partial.target.display()))?;
-            progress.update(None, || format!("rollups from {}, {} hours", units::time(from.from_ms), file.hours));
+    let (mut progress, mut before_period) = (Progress::new(), 0);
+    reader.for_each_rollups(selectors, *range, |Rollups { lines, from_ms, is_restart, ends_period }| {
+        counts.hours = if is_restart { before_period } else { counts.hours };
+        for line in &lines {
+            counts.add_name(line.labels().metric());
+            counts.hours += line.hour_count();
         }
+        before_period = if ends_period { counts.hours } else { before_period };
+        progress.update(None, || format!("rollups from {}, {} hours", units::time(from_ms), counts.hours));
+        let Some(file) = &mut target else { return Ok(()) };
+        file.write(&lines, is_restart, ends_period).with_context(|| format!("write {}", file.partial.target.display()))
+    })?;
+    let hours = counts.hours;
+    if target.is_none() && hours > 0 {
+        return Ok(Some(format!("left out {hours} hours of which only rollups remain (--rollups FILE writes them)")));
     }
     progress.clear();
     // A file from an earlier export to this path is replaced even by an empty one, or an import would pick it up.
-    if let Some(RollupFile { partial, hours, .. }) =
-        target.filter(|file| file.hours > 0 || file.partial.target.exists())
-    {
+    if let Some(RollupFile { partial, .. }) = target.filter(|file| hours > 0 || file.partial.target.exists()) {
         let path = partial.target.clone();
         partial.complete()?;
         eprintln!("exported {hours} hourly rollups, whose raw samples have expired, to {}", path.display());
@@ -83,36 +74,33 @@ pub(super) fn copy(
 pub(super) struct RollupFile {
     partial: PartialFile,
     file: File,
-    hours: usize,
-    /// The length of the file and its hours before the current period.
-    checkpoint: (u64, usize),
+    /// The length of the file before the current period.
+    checkpoint: u64,
 }
 
 impl RollupFile {
     pub(super) fn create(target: PathBuf) -> anyhow::Result<Self> {
         let partial = PartialFile::new(&target);
         let file = File::create(&partial.temporary).with_context(|| format!("create {}", target.display()))?;
-        Ok(Self { partial, file, hours: 0, checkpoint: (0, 0) })
+        Ok(Self { partial, file, checkpoint: 0 })
     }
 
     /// Each page is a gzip member of its own, so that the pages of a period can be taken back.
     fn write(&mut self, lines: &[RollupLine], is_restart: bool, ends_period: bool) -> std::io::Result<()> {
         if is_restart {
-            self.file.set_len(self.checkpoint.0)?;
+            self.file.set_len(self.checkpoint)?;
             self.file.seek(SeekFrom::End(0))?;
-            self.hours = self.checkpoint.1;
         }
         if !lines.is_empty() {
             let mut out = BufWriter::new(GzEncoder::new(&self.file, Compression::new(3)));
             for line in lines {
                 serde_json::to_writer(&mut out, line)?;
                 out.write_all(b"\n")?;
-                self.hours += line.hour_count();
             }
             out.into_inner()?.finish()?;
         }
         if ends_period {
-            self.checkpoint = (self.file.stream_position()?, self.hours);
+            self.checkpoint = self.file.stream_position()?;
         }
         Ok(())
     }
@@ -143,6 +131,6 @@ mod tests {
         let lines = decompressed(File::open(&file.partial.temporary).unwrap()).unwrap().split(b'\n');
         let names: String =
             lines.map(|line| parse_line(&line.unwrap()).unwrap().unwrap().labels.metric().to_owned()).collect();
-        assert_eq!((names.as_str(), file.hours), ("acd", 3));
+        assert_eq!(names, "acd");
     }
 }

@@ -8,33 +8,32 @@
 //! *Not here:* reading sources (`tsdb`, `dumps`).
 
 mod rollups;
+mod unsorted;
 
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use reqwest::{Method, StatusCode};
 
+use super::retention::Retention;
 use super::uncounted;
 use crate::block::{BlockWriter, Scratch, SeriesInput, Version, WriterOptions};
 use crate::cli::server::{Refusal, RetryingClient};
 use crate::cli::units;
 use crate::env::crash;
-use crate::ingest::import::{ImportedBlock, ImportedFile, Registration, RegistrationReply};
-use crate::ingest::limits::admit::EARLIEST_MS;
+use crate::ingest::import::{ImportedBlock, ImportedFile, MetadataByFamily, Registration, RegistrationReply};
 use crate::memory::{Memory, Need, Shortage};
 use crate::meta::protocol;
 use crate::model::labels::series_hash;
-use crate::model::matcher::all_match;
-use crate::model::time::{DAY_MS, WINDOW_MS};
-use crate::model::{BlockName, Columns, Exemplar, Labels, Matcher, TenantId, TimeRange};
-use crate::promql::parse_selector;
+use crate::model::{BlockName, Columns, Exemplar, Labels, TenantId, TimeRange};
 use crate::recovery::undo::Effect;
 use crate::store::catalog::FileStats;
 use crate::store::layout::{RAW, stored_kind_name};
 use crate::transfer::tsdb::Damage;
 use rollups::RollupBuffer;
+use unsorted::UnsortedSeries;
 
 /// A block ends at this many samples and histogram buckets, so that none of its files exceeds what the node accepts.
 const MAX_BLOCK_VALUES: usize = 1 << 25;
@@ -49,12 +48,14 @@ pub(super) struct ImportCounts {
     /// Samples uploaded. Whether the tenant has some of them already is not known here.
     samples: u64,
     /// Hours of rollups: uploaded, or left out because the tenant has all or a part of them.
-    hours: u64,
+    pub hours: u64,
     stored_hours: u64,
     partly_stored_hours: u64,
     bytes: u64,
     too_old: u64,
     too_new: u64,
+    /// Samples that `--end` has cut off.
+    too_late: u64,
     /// Samples for whose series and time the source has another value.
     pub conflicting: u64,
     /// Series that an added or overwritten label made equal to another.
@@ -74,6 +75,7 @@ impl ImportCounts {
         (self.conflicting, self.merged) = (self.conflicting + other.conflicting, self.merged + other.merged);
         (self.hours, self.stored_hours) = (self.hours + other.hours, self.stored_hours + other.stored_hours);
         self.misnamed += other.misnamed;
+        self.too_late += other.too_late;
         self.partly_stored_hours += other.partly_stored_hours;
         self.problems.extend_from_slice(&other.problems);
         self.is_incomplete |= other.is_incomplete;
@@ -136,8 +138,20 @@ impl fmt::Display for ImportCounts {
                 write!(f, "; {n} left out because they are {reason}")?;
             }
         }
+        if self.too_late > 0 {
+            write!(f, "; {} samples left out because they are not before --end", self.too_late)?;
+        }
         if self.problems.is_empty() { Ok(()) } else { f.write_str("; see the warnings") }
     }
+}
+
+/// Stores the type and help of the metrics of the import `id`.
+pub(super) fn add_metadata(client: &RetryingClient<'_>, id: &str, metadata: &MetadataByFamily) -> anyhow::Result<()> {
+    if metadata.0.is_empty() {
+        return Ok(());
+    }
+    let sent = client.send(Method::POST, &format!("admin/imports/{id}/metadata"), serde_json::to_vec(metadata)?.into());
+    sent.map(drop).context("storing the metadata")
 }
 
 pub(super) struct BlockUploader<'a> {
@@ -150,10 +164,7 @@ pub(super) struct BlockUploader<'a> {
     /// The newest version of blocks that the cluster reads.
     version: Version,
     protocol_level: u32,
-    /// The times at which the tenant accepts samples.
-    accepted: TimeRange,
-    /// See [`RegistrationReply::oldest_by_selector`].
-    oldest_by_matchers: Vec<(Vec<Matcher>, i64)>,
+    retention: Retention,
     /// The length of the aligned periods in which series are pushed, in milliseconds.
     pub period_ms: i64,
     /// The time of `--end`.
@@ -161,6 +172,7 @@ pub(super) struct BlockUploader<'a> {
     /// The block being written, and the number of its values.
     open: Option<(BlockWriter, usize)>,
     rollups: RollupBuffer,
+    unsorted: UnsortedSeries,
     uploaded: Vec<ImportedBlock>,
     /// The uploaded blocks with samples that rollups would ignore.
     pub doubtful: Vec<ImportedBlock>,
@@ -175,12 +187,7 @@ pub(super) struct BlockUploader<'a> {
 
 impl<'a> BlockUploader<'a> {
     pub(super) fn new(client: &'a RetryingClient<'a>, id: String, reply: RegistrationReply) -> anyhow::Result<Self> {
-        let (state, mut oldest_by_matchers) = (reply.registration, Vec::new());
-        for (selector, oldest) in reply.oldest_by_selector {
-            let matchers = selector.as_deref().map(parse_selector).transpose();
-            let matchers = matchers.map_err(|e| anyhow!("a retention rule of the tenant: {e}"))?;
-            oldest_by_matchers.push((matchers.unwrap_or_default(), oldest));
-        }
+        let (retention, state) = (Retention::of(&reply)?, reply.registration);
         ensure!(!state.is_done, "another client has imported it meanwhile");
         Ok(Self {
             client,
@@ -188,13 +195,13 @@ impl<'a> BlockUploader<'a> {
             tenant: TenantId::new(&state.tenant).map_err(|reason| anyhow!(reason))?,
             sequence: state.sequence,
             version: protocol::block_version(reply.protocol_level),
-            accepted: TimeRange::new(state.oldest_ms.max(EARLIEST_MS), state.newest_ms),
-            oldest_by_matchers,
-            period_ms: [DAY_MS, DAY_MS / 3].into_iter().find(|ms| *ms <= state.longest_block_ms).unwrap_or(WINDOW_MS),
+            retention,
+            period_ms: state.period_ms(),
             end_ms: None,
             open: None,
             protocol_level: reply.protocol_level,
             rollups: RollupBuffer::default(),
+            unsorted: UnsortedSeries::default(),
             uploaded: Vec::new(),
             doubtful: Vec::new(),
             finds_doubtful: true,
@@ -208,12 +215,6 @@ impl<'a> BlockUploader<'a> {
     pub(super) fn period_of(&self, t: i64) -> TimeRange {
         let start = t.saturating_sub(t.rem_euclid(self.period_ms));
         TimeRange::new(start, t.saturating_add(self.period_ms - 1 - t.rem_euclid(self.period_ms)))
-    }
-
-    /// The times at which the tenant keeps anything of a series.
-    fn accepted_for(&self, labels: &Labels) -> TimeRange {
-        let rule = self.oldest_by_matchers.iter().find(|(matchers, _)| all_match(matchers, labels.canonical()));
-        TimeRange::new(self.accepted.start.max(rule.map_or(i64::MIN, |(_, oldest)| *oldest)), self.accepted.end)
     }
 
     /// The memory for writing one block.
@@ -234,7 +235,8 @@ impl<'a> BlockUploader<'a> {
 
     fn writer_options(&self, length_ms: i64) -> WriterOptions {
         let name = BlockName::of_import(&self.id, self.sequence, self.uploaded.len());
-        WriterOptions::flush(name).spanning(length_ms).for_tenant(&self.tenant)
+        let has_spreads = self.protocol_level >= protocol::SPREADS;
+        WriterOptions { has_spreads, ..WriterOptions::flush(name) }.spanning(length_ms).for_tenant(&self.tenant)
     }
 
     /// Adds the next series of the current period. Series must arrive sorted as in a block (`block::order`).
@@ -249,9 +251,10 @@ impl<'a> BlockUploader<'a> {
         exemplars: &[Exemplar],
     ) -> anyhow::Result<()> {
         if let Some(end_ms) = self.end_ms {
+            self.counts.too_late += samples.timestamps.iter().filter(|t| **t >= end_ms).count() as u64;
             samples = super::ended::cut(&samples, end_ms, self.period_of(end_ms));
         }
-        let accepted = self.accepted_for(labels);
+        let accepted = self.retention.times_of(labels);
         let too_old = samples.timestamps.partition_point(|t| *t < accepted.start);
         let too_new = samples.len() - samples.timestamps.partition_point(|t| *t <= accepted.end);
         if too_old + too_new > 0 {
@@ -323,6 +326,10 @@ impl<'a> BlockUploader<'a> {
         }
         self.counts.bytes += size;
         Ok(true)
+    }
+
+    pub(super) fn add_metadata(&self, metadata: &MetadataByFamily) -> anyhow::Result<()> {
+        add_metadata(self.client, &self.id, metadata)
     }
 
     /// Ends the uploads, for a caller that commits them in its own way.

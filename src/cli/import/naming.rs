@@ -25,7 +25,7 @@ use crate::yaml::read_text;
 
 const MAX_EXAMPLES: usize = 10;
 /// The labels of so many series are kept, to name both sides of a collision. Further ones keep only a hash.
-const MAX_NAMED_SERIES: usize = 1_000_000;
+const MAX_NAMED_SERIES: usize = 100_000;
 
 #[derive(Clone)]
 pub(super) struct Naming {

@@ -365,16 +365,12 @@ impl Compactor {
     }
 
     pub(super) fn output(&self, view: &PlanningView) -> Output {
-        let version = meta::protocol::block_version(self.views.current().protocol_level());
-        let (dir, bucket) = (view.table.dir().clone(), self.editor.bucket.clone());
-        Output::new(
-            dir,
-            bucket,
-            view.sequence,
-            self.clock.now_ms(),
-            version,
-            self.scratch.with_budget(self.job_bytes()),
-        )
+        let (level, scratch) = (self.views.current().protocol_level(), self.scratch.with_budget(self.job_bytes()));
+        let (dir, bucket, version) =
+            (view.table.dir().clone(), self.editor.bucket.clone(), protocol::block_version(level));
+        let mut output = Output::new(dir, bucket, view.sequence, self.clock.now_ms(), version, scratch);
+        output.has_spreads = level >= protocol::SPREADS;
+        output
     }
 
     /// The memory budget of one job.

@@ -64,7 +64,7 @@ pub(super) fn flush_jobs<'a>(
             };
             if is_due && is_large && is_complete {
                 let job = CompactionJob { start, length: WINDOW_MS, blocks: limit_inputs(blocks, division) };
-                jobs.push(PartJob { job, keys, cut: wanted_cut });
+                jobs.push(PartJob { job, keys, cut: wanted_cut, is_late: false });
             }
         }
     }

@@ -60,12 +60,12 @@ pub(super) struct Job {
 }
 
 impl Job {
-    fn of_part(PartJob { job, keys, cut }: PartJob) -> Self {
+    fn of_part(PartJob { job, keys, cut, is_late }: PartJob) -> Self {
         Self {
             scope: Scope::of_part(job.range(), keys, &job.blocks),
             work: match cut {
                 Some(cut) => Work::Split(job.blocks, cut),
-                None => Work::Merge(job),
+                None => Work::Merge { job, is_late },
             },
         }
     }
@@ -73,7 +73,11 @@ impl Job {
 
 pub(super) enum Work {
     Expire(Expiry),
-    Merge(CompactionJob),
+    /// The output of a job that `is_late` stays an ingested block.
+    Merge {
+        job: CompactionJob,
+        is_late: bool,
+    },
     /// Splits each block in two, the second from this position on.
     Split(Vec<Arc<Block>>, u64),
     RollUp(RollupJob),
@@ -177,8 +181,8 @@ impl Compactor {
                 self.expire(claim, &expiry).await?;
                 summary.lock().expired += expiry.blocks.len() as u64;
             }
-            Work::Merge(job) => {
-                self.merge(claim, &job).await?;
+            Work::Merge { job, is_late } => {
+                self.merge(claim, &job, is_late).await?;
                 let mut summary = summary.lock();
                 summary.periods += 1;
                 summary.blocks += job.blocks.len() as u64;
@@ -203,7 +207,7 @@ impl Compactor {
         output
     }
 
-    async fn merge(&self, claim: &Claim, job: &CompactionJob) -> Result<(), CompactError> {
+    async fn merge(&self, claim: &Claim, job: &CompactionJob, is_late: bool) -> Result<(), CompactError> {
         let (view, started) = (&claim.view, self.clock.monotonic());
         let (mut output, mut inputs) = (self.output_of(claim), self.open(&job.blocks).await?);
         output.cache = self.cache.clone().filter(|_| self.is_read_soon(job));
@@ -212,7 +216,9 @@ impl Compactor {
         // Queries must still see that series have expired. No rule has the mark 0, so the rules are applied again.
         let expiry_mark = job.blocks.iter().any(|b| b.tags.expiry_mark.is_some()).then_some(0);
         let is_rolled_up = job.blocks.iter().all(|b| b.tags.is_rolled_up);
-        let tags = BlockTags { is_rolled_up, expiry_mark, ..view.tags(job.start) };
+        let first = job.blocks.iter().filter(|_| is_late).min_by_key(|block| block.rank());
+        let rank = first.map_or_else(|| view.tags(job.start), |block| rewritten_tags(view, block));
+        let tags = BlockTags { is_rolled_up, expiry_mark, window_start: job.start, ..rank };
         let output = write_raw(output, inputs, OutputSpec { tags, length: job.length }).await?;
         let bytes_out: u64 = output.adds.iter().map(|add| add.size).sum();
         self.replace(claim, &job.blocks, output).await?;

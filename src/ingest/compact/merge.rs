@@ -148,7 +148,7 @@ impl SeriesMerger {
 }
 
 /// Merges the samples of one series from several blocks, each given with its rank.
-pub(super) fn merge_samples(mut parts: Vec<((u64, u64), Columns)>) -> Columns {
+pub fn merge_samples(mut parts: Vec<((u64, u64), Columns)>) -> Columns {
     let bounds = |c: &Columns| (c.timestamps.first().copied(), c.timestamps.last().copied());
     parts.sort_by_key(|(rank, c)| (bounds(c).0, *rank));
     if parts.is_sorted_by(|a, b| bounds(&a.1).1 < bounds(&b.1).0) {

@@ -6,7 +6,7 @@
 //! - *job*: the work of one commit, such as merging the blocks of a period. All nodes share the jobs of a table.
 //!
 //! *Flow:*
-//! 1. `compactor` goes through the tables. For each, `job` finds work with `expiry`, `plan`, `rollup_plan` and `cleanup`.
+//! 1. `compactor` goes through the tables. For each, `job` finds work with `expiry`, `plan`, `late`, `rollup_plan` and `cleanup`.
 //!    Between passes, `flushes` finds the windows that have just been flushed.
 //! 2. `scheduler` leases the job's `scope`.
 //! 3. `merge` streams the series, `rollup` summarises them, and `output` uploads the new blocks.
@@ -35,6 +35,7 @@ mod input;
 mod job;
 #[cfg(test)]
 mod job_tests;
+mod late;
 #[doc(hidden)]
 pub mod merge;
 #[doc(hidden)]
@@ -45,7 +46,7 @@ mod parts;
 #[doc(hidden)]
 pub mod plan;
 pub mod precedence;
-mod repeats;
+pub mod repeats;
 mod rollup;
 mod rollup_plan;
 mod scheduler;

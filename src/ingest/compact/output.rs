@@ -24,6 +24,8 @@ use crate::store::layout::{DataFile, RAW, TableDir, stored_kind_name};
 pub(super) struct Output {
     pub dir: TableDir,
     pub version: Version,
+    /// Whether rollups keep the spreads of their hours.
+    pub has_spreads: bool,
     /// Has the memory budget of the job.
     pub scratch: Scratch,
     /// Only the series with keys at these positions are written.
@@ -63,6 +65,7 @@ impl Output {
         Self {
             dir,
             version,
+            has_spreads: false,
             scratch,
             keys: 0..=u64::MAX,
             cache: None,
@@ -117,7 +120,9 @@ impl Output {
             Some(id) => BlockName::of_import(id, self.sequence, self.blocks),
             None => BlockName::of_compaction(spec.tags.window_start, self.sequence, self.blocks),
         };
-        WriterOptions::flush(name).spanning(spec.length).for_tenant(self.dir.tenant())
+        WriterOptions { has_spreads: self.has_spreads, ..WriterOptions::flush(name) }
+            .spanning(spec.length)
+            .for_tenant(self.dir.tenant())
     }
 
     /// Finishes and uploads the block being written, if there is one.

@@ -19,6 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::late;
 use super::parts::{Division, Keys, Part, SeriesBounds, crosses};
 use crate::block::Version;
 use crate::model::cold::{ColdSort, CollectTree};
@@ -104,6 +105,8 @@ pub(super) struct PartJob {
     pub keys: Keys,
     /// If set, the job's blocks are not merged but split at this position, so that the part can be halved.
     pub cut: Option<u64>,
+    /// Whether the job has only the period's late blocks (`late`).
+    pub is_late: bool,
 }
 
 /// Plans the jobs of a table, oldest first. Periods are at most `longest_ms` long, except that 2 h is always allowed.
@@ -169,7 +172,12 @@ fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility, 
             {
                 blocks.retain(|block| cut.is_none_or(|cut| crosses(block, cut)));
                 let blocks = limit_inputs(blocks, division);
-                jobs.push(PartJob { job: CompactionJob { start, length, blocks }, keys, cut });
+                jobs.push(PartJob { job: CompactionJob { start, length, blocks }, keys, cut, is_late: false });
+                continue;
+            }
+            let blocks = limit_inputs(late::inputs(blocks, length), division);
+            if !blocks.is_empty() && fit_one_block(&blocks, division) {
+                jobs.push(PartJob { job: CompactionJob { start, length, blocks }, keys, cut: None, is_late: true });
             }
         }
     }

@@ -1,9 +1,10 @@
 //! Removes the samples that are stored twice and that no merge would reach, because SQL counts both copies.
 //!
-//! *Terms:* the *rivals* of a raw block overlap it and rank before it, where one of the two is too long to be merged
-//! whenever its period changes. A *repeat* is a sample whose series and timestamp a rival has too.
+//! *Terms:* the *rivals* of a raw block overlap it and rank before it. A *repeat* is a sample whose series and timestamp a
+//! rival has too. A block is *unmerged* if it is longer than a day, or has waited for the merge of its day for too long.
 //!
 //! *Invariants:*
+//! - Only pairs with an unmerged block are compared.
 //! - Only a block that has repeats is rewritten, never its rival. Late samples that are new cause no write.
 //! - A node compares two blocks once while it runs. It reads only the series of the smaller one, at their common times.
 //!
@@ -29,11 +30,13 @@ use crate::store::catalog::{Block, TableSnapshot};
 use crate::store::layout::RAW;
 
 const SERIES_PER_READ: usize = 256;
+/// Plain SQL readers are promised one copy of each sample within a day, also of a day that keeps getting late ones.
+const MAX_MERGE_WAIT_MS: i64 = DAY_MS / 2;
 /// For how long a scheduled pass starts comparisons in one table.
 const COMPARE_TIME: Duration = Duration::from_secs(60);
 
 /// A rival, and the block that loses against it.
-type Pair = [Arc<Block>; 2];
+pub type Pair = [Arc<Block>; 2];
 
 /// A pending delete may hide a repeat that its undo reveals.
 fn fingerprint(pair: &Pair) -> u64 {
@@ -57,26 +60,39 @@ impl Bounds {
     }
 }
 
+/// The rivals among the raw blocks of a table that pass `is_comparable`, in pairs of which at least one `is_chosen`.
+pub fn rivals(
+    table: &TableSnapshot,
+    is_comparable: &dyn Fn(&Block) -> bool,
+    is_chosen: &dyn Fn(&Block) -> bool,
+) -> Vec<Pair> {
+    let raw = |range| table.blocks_in(RAW, range).filter(|block| block.has_samples() && is_comparable(block));
+    let (mut pairs, mut bounds) = (Vec::new(), Bounds::default());
+    for chosen in raw(TimeRange::all()).filter(|block| is_chosen(block)) {
+        for other in raw(chosen.tags.range) {
+            if are_siblings(chosen, other) || !bounds.may_share_series(chosen, other) {
+                continue;
+            }
+            // The blocks of one import have the same rank.
+            if (chosen.rank(), &chosen.name) < (other.rank(), &other.name) {
+                pairs.push([chosen, other].map(Arc::clone));
+            } else if !is_chosen(other) {
+                pairs.push([other, chosen].map(Arc::clone));
+            }
+        }
+    }
+    pairs
+}
+
 impl Compactor {
     fn pairs(&self, table: &TableSnapshot) -> Vec<Pair> {
         let merged_ms = self.config.limits_of(table.tenant()).longest_block_ms().clamp(WINDOW_MS, DAY_MS);
-        let is_long = |block: &Block| period_length(block) > merged_ms;
-        let is_comparable = |block: &Block| block.has_samples() && !self.is_quarantined(block);
-        let (mut pairs, mut bounds) = (Vec::new(), Bounds::default());
-        for long in table.blocks_in(RAW, TimeRange::all()).filter(|block| is_long(block) && is_comparable(block)) {
-            for other in table.blocks_in(RAW, long.tags.range) {
-                if are_siblings(long, other) || !is_comparable(other) || !bounds.may_share_series(long, other) {
-                    continue;
-                }
-                // The blocks of one import have the same rank.
-                if (long.rank(), &long.name) < (other.rank(), &other.name) {
-                    pairs.push([long, other].map(Arc::clone));
-                } else if !is_long(other) {
-                    pairs.push([other, long].map(Arc::clone));
-                }
-            }
-        }
-        pairs
+        let overdue_ms = self.clock.now_ms() - MAX_MERGE_WAIT_MS;
+        let is_unmerged = |block: &Block| {
+            let awaits_merge = block.tags.epoch.is_some() || period_length(block) < merged_ms;
+            period_length(block) > merged_ms || (awaits_merge && block.written_ms() < overdue_ms)
+        };
+        rivals(table, &|block| !self.is_quarantined(block), &is_unmerged)
     }
 
     /// The pairs that are due for a comparison. Forgets those that have left the table.
@@ -151,7 +167,7 @@ async fn share_a_sample(small: &InputBlock, large: &InputBlock, range: TimeRange
     while cursor.remaining() > 0 {
         let ids = cursor.take_ids(SERIES_PER_READ);
         let mut own = small.reader.rows(&ids, &[], range, &|_| true, &|_| Ok(())).await.map_err(|e| small.error(e))?;
-        let Some(matchers) = selector_of(&own) else { continue };
+        let Some(matchers) = Matcher::covering(own.iter().map(|row| &row.labels)) else { continue };
         let wanted = BTreeSet::from_iter(own.iter().map(|row| row.hash));
         let common = large.reader.select(&matchers, range, &|it| wanted.contains(&it.hash), &|_| Ok(())).await;
         let common = common.map_err(|e| large.error(e))?;
@@ -173,13 +189,6 @@ async fn share_a_sample(small: &InputBlock, large: &InputBlock, range: TimeRange
 
 async fn fetch(input: &InputBlock, rows: &[SeriesRow], range: TimeRange) -> Result<Vec<PackedSeries>, CompactError> {
     input.reader.fetch_series(rows, range.into(), &|_| Ok(())).await.map_err(|e| input.error(e))
-}
-
-/// Matchers that all of `rows` satisfy, so that the postings of another block find them.
-fn selector_of(rows: &[SeriesRow]) -> Option<Vec<Matcher>> {
-    let shared = rows.first()?.labels.iter().filter(|(name, _)| rows.iter().all(|row| row.labels.has(name)));
-    let values = |name: &str| BTreeSet::from_iter(rows.iter().map(|row| row.labels.get(name)));
-    Some(shared.map(|(name, _)| Matcher::one_of(name, values(name))).collect())
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ use crate::env::work;
 use crate::model::histogram::kept_samples;
 use crate::model::hours::{self, Summary};
 use crate::model::labels::series_hash;
+use crate::model::spread::add_spreads;
 use crate::model::{Columns, Labels, TimeRange, TimeRanges};
 use crate::store::catalog::{Block, BlockTags};
 use crate::store::layout::{HOURLY, RAW};
@@ -200,6 +201,7 @@ fn updated(stored: RollupSeries, raw: Columns, with_key_samples: bool) -> Rollup
     let samples = merge(key_samples, raw);
     let (mut computed, mut hours) = (Vec::new(), Vec::new());
     hours::summarise(&samples, &mut computed);
+    add_spreads(stored.labels.metric(), &samples, &mut computed);
     hours::update(&stored.hours, &computed, &samples, &mut hours);
     for hour in hours.iter_mut().filter(|hour| !with_key_samples && hour.has_histograms()) {
         *hour = Summary::of_histograms(hour.span(), 0, false);

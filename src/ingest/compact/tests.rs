@@ -271,7 +271,7 @@ fn ongoing_backfill_is_compacted_only_at_the_input_limit() {
     let history = |sequence: u64, modified_ms: i64| {
         let mut add = flushed_file(0, sequence, modified_ms);
         add.file.block = BlockName::of_history(NodeId(1), sequence, 0);
-        add.tags.shard = None;
+        (add.tags.shard, add.tags.samples) = (None, crate::store::catalog::Block::MIN_EAGER_SAMPLES);
         add
     };
     let eligibility = Eligibility { ended_by_ms: DAY_MS, quiet_since_ms: 100 };
@@ -349,6 +349,31 @@ fn a_few_late_samples_do_not_rewrite_a_week() {
         jobs(&table(&adds), Eligibility::ALWAYS, &BTreeSet::new(), i64::MAX).len()
     };
     assert_eq!([job_count(99), job_count(200)], [0, 1]);
+}
+
+#[test]
+fn late_blocks_stay_few_and_are_rewritten_few_times() {
+    // They keep coming, so their period is never quiet.
+    let eligibility = Eligibility { ended_by_ms: i64::MAX, quiet_since_ms: 0 };
+    for last_day in [1, 3, 20] {
+        let late = |sequence, samples| {
+            let mut add = flushed_file(DAY_MS, sequence, 50);
+            (add.tags.range.end, add.tags.samples) = (last_day * DAY_MS + 1, samples);
+            add
+        };
+        let (mut adds, mut rewritten) = (vec![compacted_days(0, 27, 1, 1 << 24)], 0);
+        for flush in 2..258 {
+            adds.push(late(flush, 1));
+            for job in jobs(&table(&adds), eligibility, &BTreeSet::new(), i64::MAX) {
+                let samples = job.blocks.iter().map(|block| block.tags.samples).sum();
+                adds.retain(|add| job.blocks.iter().all(|block| block.name != add.file.block));
+                adds.push(late(flush, samples));
+                rewritten += samples;
+            }
+            assert!(adds.len() <= 14, "{} blocks after flush {flush}", adds.len());
+        }
+        assert!((256..=256 * 6).contains(&rewritten), "{rewritten} samples were rewritten");
+    }
 }
 
 #[test]

@@ -22,6 +22,7 @@
 //!
 //! *Not here:* reading sources (`transfer`), building blocks (`cli::import`).
 
+mod metadata;
 mod stored;
 
 use std::sync::Arc;
@@ -37,13 +38,15 @@ use crate::block::{BlockReader, StoredFile, StoredKind, Version};
 use crate::error::{Error, Kind};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::{TableEditor, TableView, protocol};
-use crate::model::time::{DAY_MS, window_start};
+use crate::model::time::{DAY_MS, WINDOW_MS, window_start};
 use crate::model::{BlockName, Epoch, TenantId, TimeRange};
 use crate::store::catalog::delete::FINISHED_APP_ID;
 use crate::store::catalog::{AddFile, Block, BlockTags, FileStats, TableChange, TableSnapshot};
 use crate::store::layout::{
     BlockOrigin, DataFile, HOURLY, IMPORT_APP_PREFIX, RAW, import_app_id, parse_stored_kind, stored_kind_name,
 };
+#[doc(hidden)]
+pub use metadata::{MetadataByFamily, NewNames};
 #[doc(hidden)]
 pub use stored::{StoredHours, StoredRequest, UncountedSamples};
 
@@ -67,7 +70,14 @@ pub struct Registration {
     pub newest_ms: i64,
 }
 
-/// The answer to a registration.
+impl Registration {
+    /// The length of the aligned periods within which the blocks must lie.
+    pub fn period_ms(&self) -> i64 {
+        [DAY_MS, DAY_MS / 3].into_iter().find(|ms| *ms <= self.longest_block_ms).unwrap_or(WINDOW_MS)
+    }
+}
+
+/// The answer to a registration, or to a request for its state.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[doc(hidden)]

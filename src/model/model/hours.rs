@@ -8,12 +8,13 @@
 //!   keeps them too, so the summary of such an hour only counts its samples.
 //!
 //! *Invariants:* a summary depends only on the samples of its hour, so it has the same bits whether the compactor or a
-//! query computes it. Stale markers are ignored.
+//! query computes it, except for the `spread` that the compactor adds. Stale markers are ignored.
 //!
 //! *Not here:* storing summaries (`block::hours`), combining them (`promql::functions::hours`).
 
 use std::ops::Range;
 
+use super::spread::Spread;
 use super::time::{DAY_MS, HOUR_MS};
 use super::{Columns, ResetHint, TimeRange, is_stale};
 
@@ -74,10 +75,11 @@ pub struct Aggregates {
     pub max: bool,
     pub sum: bool,
     pub lost: bool,
+    pub spread: bool,
 }
 
 impl Aggregates {
-    pub const ALL: Self = Self { min: true, max: true, sum: true, lost: true };
+    pub const ALL: Self = Self { min: true, max: true, sum: true, lost: true, spread: true };
 
     pub fn union(self, other: Self) -> Self {
         Self {
@@ -85,6 +87,7 @@ impl Aggregates {
             max: self.max | other.max,
             sum: self.sum | other.sum,
             lost: self.lost | other.lost,
+            spread: self.spread | other.spread,
         }
     }
 }
@@ -107,6 +110,8 @@ pub struct Summary {
     ///
     /// In an hour with histograms: the number of samples, negated if there are gauge histograms; 0 without key samples.
     pub lost: f64,
+    /// Known only in a rollup, and only for an hour that was summarised at once.
+    pub spread: Spread,
 }
 
 impl Summary {
@@ -114,7 +119,7 @@ impl Summary {
     pub fn of(mut samples: impl Iterator<Item = (i64, f64)>) -> Option<Self> {
         let (t, v) = samples.next()?;
         let (sum, mut compensation) = compensated_add(v, 0.0, 0.0);
-        let mut s = Self { first_t: t, last_t: t, count: 1, first: v, last: v, min: v, max: v, sum, lost: 0.0 };
+        let mut s = Self { first_t: t, last_t: t, count: 1, first: v, last: v, min: v, max: v, sum, ..Self::default() };
         for (t, v) in samples {
             if v < s.last {
                 s.lost += s.last;
@@ -164,6 +169,7 @@ impl Summary {
             max: higher(a.max, b.max),
             sum: a.sum + b.sum,
             lost: a.lost + b.lost + if b.first < a.last { a.last } else { 0.0 },
+            spread: Spread::default(),
             ..*a
         })
     }
@@ -308,9 +314,19 @@ mod tests {
     #[test]
     fn a_summary_has_the_values_before_each_fall() {
         let found = hours(&[(1, 5.0), (2, 7.0), (3, stale_nan()), (4, 1.0), (5, 3.0), (6, 2.0)]);
-        let (first_t, last_t) = (1, 6);
-        let expected =
-            Summary { first_t, last_t, count: 5, first: 5.0, last: 2.0, min: 1.0, max: 7.0, sum: 18.0, lost: 10.0 };
+        let (first_t, last_t, spread) = (1, 6, Spread::default());
+        let expected = Summary {
+            first_t,
+            last_t,
+            count: 5,
+            first: 5.0,
+            last: 2.0,
+            min: 1.0,
+            max: 7.0,
+            sum: 18.0,
+            lost: 10.0,
+            spread,
+        };
         assert_eq!(found, [expected]);
     }
 

@@ -13,9 +13,11 @@
 //!
 //! *Not here:* pattern syntax (`model::regexp`), postings (`head`), pruning (`block`).
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
+use super::Labels;
 use super::labels::{LabelIter, Quoted, is_legacy_label_name};
 use super::regexp::{Pattern, check_length};
 
@@ -95,6 +97,13 @@ impl Matcher {
     pub fn one_of<'a>(name: &str, values: impl IntoIterator<Item = &'a str>) -> Self {
         let (pattern, text) = Pattern::one_of(values.into_iter().collect());
         Self { op: MatchOp::Regex, pattern: Some(Arc::new(pattern)), ..Self::equal(name, &text) }
+    }
+
+    /// Matchers that all of `series` satisfy, and few others, so that an index finds them. `None` without series.
+    pub fn covering<'a>(series: impl Iterator<Item = &'a Labels> + Clone) -> Option<Vec<Self>> {
+        let shared = series.clone().next()?.iter().filter(|(name, _)| series.clone().all(|labels| labels.has(name)));
+        let values = |name: &str| BTreeSet::from_iter(series.clone().map(|labels| labels.get(name)));
+        Some(shared.map(|(name, _)| Self::one_of(name, values(name))).collect())
     }
 
     /// Returns a cancellable copy, since matching a pattern against millions of values can be slow. Once the check

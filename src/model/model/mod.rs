@@ -41,6 +41,7 @@ pub mod sample;
 pub mod selection;
 mod shard_key;
 pub mod simd;
+pub mod spread;
 mod tenant_label;
 pub mod time;
 #[doc(hidden)]

@@ -182,12 +182,16 @@ impl Recovery {
         removals.insert(0, removal);
         let files = self.editor.bucket.sizes(&layout::table(view.table.dir())).await.map_err(to_error)?;
         let is_stored = |block: &Block| block.files.iter().all(|file| files.get(&file.key) == Some(&file.size));
+        let trash = delete.map(|version| layout::bags(view.table.dir(), version));
+        let has_trash = trash.is_some_and(|trash| files.keys().any(|key| key.prefix_matches(&trash)));
         let (mut revert, mut parts, mut notes, mut gone) = (Revert::default(), Vec::new(), Vec::new(), 0);
         for removal in removals {
             let past = self.replay_since(&view, removal, undone.clone()).await?;
             let mut blocks = past.affected();
             if parts.is_empty() {
-                revert = past.revert(&open, &is_stored);
+                // A revert would put them before the unflushed samples of the trash, against which they had lost.
+                let imports = blocks.iter().filter(|block| has_trash && block.ranks_after_heads());
+                revert = past.revert(&open.iter().chain(imports.map(|block| block.tags.range)).collect(), &is_stored);
                 blocks.retain(|block| !revert.times.overlaps(block.tags.range));
                 notes.push(match past.delete() {
                     Some(delete) => {

@@ -66,6 +66,11 @@ impl ExemplarScan {
                     found.push(exemplar);
                 }
             }
+            // A scan may begin in the middle of the block.
+            let is_passed = |group: usize| file.outline(group).ends_before(series.id);
+            while self.next_group < file.groups() && self.rows.is_empty() && is_passed(self.next_group) {
+                self.next_group += 1;
+            }
             if !self.rows.is_empty() || self.next_group == file.groups() {
                 return Ok(found);
             }

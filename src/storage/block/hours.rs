@@ -4,7 +4,8 @@
 //! - *hour timeline*: the first timestamp, last timestamp and sample count of each hour. Series can share one.
 //! - *form*: how a row stores a field: as a list of decimals, as a list of doubles, or not at all (*implied*).
 //!
-//! *Invariants:* the lists of a row are as long as its hour timeline. A field is implied, and its lists are null, if in
+//! *Invariants:* the lists of a row are as long as its hour timeline, and that of spreads ten times as long.
+//! A field is implied, and its lists are null, if in
 //! every hour it can be computed from `first`, `last` and the sample count. The `forms` column holds the forms of a
 //! row, so that a reader fetches no null lists.
 //!
@@ -14,12 +15,14 @@ use parquet::data_type::{ByteArray, DataType, DoubleType, Int32Type, Int64Type};
 use parquet::errors::Result;
 
 use super::samples::{VALUE, write_decimals};
+use super::schema::{HOUR_COLUMNS, SPREAD_COLUMN};
 use super::slices::SliceRows;
 use super::write::encoding::{self, File, Levels, RowGroup};
 use crate::model::ShardKey;
 use crate::model::TimeRange;
 use crate::model::decimal::{self, Decimal};
 use crate::model::hours::{Summary, higher, lower};
+use crate::model::spread::STEPS;
 
 /// Rows per page, which are decoded together.
 pub(super) const PAGE_ROWS: usize = 32;
@@ -83,6 +86,33 @@ impl Field {
     }
 }
 
+/// A list column of the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum List {
+    Values(Field, Form),
+    Spreads,
+}
+
+/// The bit of `forms` that is set if a row has spreads.
+const HAS_SPREADS: u32 = 1 << (2 * Field::ALL.len());
+
+impl List {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Values(field, form) => HOUR_COLUMNS[field as usize][usize::from(form == Form::Doubles)],
+            Self::Spreads => SPREAD_COLUMN,
+        }
+    }
+
+    /// The numbers per hour in the list of a row with these `forms`; 0 if it is null.
+    pub(super) fn width_in(self, forms: u32) -> usize {
+        match self {
+            Self::Values(field, form) => usize::from(field.form_in(forms) == form),
+            Self::Spreads => STEPS * usize::from(forms & HAS_SPREADS != 0),
+        }
+    }
+}
+
 /// Buffered rows of one row group.
 #[derive(Default)]
 pub(super) struct HourRows {
@@ -93,6 +123,7 @@ pub(super) struct HourRows {
     integers: [Vec<i64>; 6],
     /// Likewise for doubles.
     doubles: [Vec<f64>; 6],
+    spreads: Vec<i64>,
 }
 
 impl HourRows {
@@ -124,41 +155,56 @@ impl HourRows {
         self.forms.push(forms);
     }
 
+    /// Gives the last row the spreads of its `hours`, if they have any. Returns the length of that list.
+    pub(super) fn add_spreads(&mut self, hours: &[Summary]) -> usize {
+        let has_any = hours.iter().any(|hour| hour.spread.is_known());
+        let Some(forms) = self.forms.last_mut().filter(|_| has_any) else { return 0 };
+        *forms |= HAS_SPREADS as i32;
+        self.spreads.extend(hours.iter().flat_map(|hour| hour.spread.0.map(i64::from)));
+        hours.len() * STEPS
+    }
+
     /// Orders the rows by stripe, once all are added. `key_of` maps a series id to its shard key.
     pub(super) fn stripe(&mut self, key_of: impl Fn(u32) -> ShardKey) {
         let order = self.rows.stripe_order(key_of);
+        let len = |i: usize, list: List| list.width_in(self.forms[i] as u32) as u32 * self.rows.len[i];
         for field in Field::ALL {
-            let len =
-                |i: usize, form: Form| if field.form_in(self.forms[i] as u32) == form { self.rows.len[i] } else { 0 };
-            order.apply_to_lists(&mut self.integers[field as usize], |i| len(i, Form::Decimals));
-            order.apply_to_lists(&mut self.doubles[field as usize], |i| len(i, Form::Doubles));
+            order.apply_to_lists(&mut self.integers[field as usize], |i| len(i, List::Values(field, Form::Decimals)));
+            order.apply_to_lists(&mut self.doubles[field as usize], |i| len(i, List::Values(field, Form::Doubles)));
         }
+        order.apply_to_lists(&mut self.spreads, |i| len(i, List::Spreads));
         order.apply(&mut self.decimals);
         order.apply(&mut self.forms);
         self.rows.reorder(&order);
     }
 
     /// Writes the rows as one row group.
-    pub(super) fn write(&self, file: &mut File, block: &ByteArray) -> Result<()> {
+    pub(super) fn write(&self, file: &mut File, block: &ByteArray, has_spreads: bool) -> Result<()> {
         let mut group = file.next_row_group()?;
         self.rows.write(&mut group, block)?;
         write_decimals(&mut group, &self.decimals)?;
         encoding::write_scalar::<Int32Type>(&mut group, &self.forms, None)?;
         for field in Field::ALL {
-            self.write_lists::<Int64Type>(&mut group, (field, Form::Decimals), &self.integers[field as usize])?;
-            self.write_lists::<DoubleType>(&mut group, (field, Form::Doubles), &self.doubles[field as usize])?;
+            self.write_lists::<Int64Type>(
+                &mut group,
+                List::Values(field, Form::Decimals),
+                &self.integers[field as usize],
+            )?;
+            self.write_lists::<DoubleType>(
+                &mut group,
+                List::Values(field, Form::Doubles),
+                &self.doubles[field as usize],
+            )?;
+        }
+        if has_spreads {
+            self.write_lists::<Int64Type>(&mut group, List::Spreads, &self.spreads)?;
         }
         group.close()?;
         Ok(())
     }
 
     /// Writes one list column. A page ends after [`PAGE_ROWS`] rows or with its stripe, unless it holds only nulls.
-    fn write_lists<T: DataType>(
-        &self,
-        group: &mut RowGroup<'_>,
-        (field, form): (Field, Form),
-        values: &[T::T],
-    ) -> Result<()> {
+    fn write_lists<T: DataType>(&self, group: &mut RowGroup<'_>, list: List, values: &[T::T]) -> Result<()> {
         let mut column = encoding::next_column(group)?;
         let (mut levels, mut from, mut to, mut stripe_start) = (Levels::default(), 0, 0, 0);
         for (row, (forms, len)) in self.forms.iter().zip(&self.rows.len).enumerate() {
@@ -170,9 +216,9 @@ impl HourRows {
                 levels.clear();
                 from = to;
             }
-            if field.form_in(*forms as u32) == form {
-                levels.push_list(*len as usize, VALUE);
-                to += *len as usize;
+            if let len @ 1.. = list.width_in(*forms as u32) * *len as usize {
+                levels.push_list(len, VALUE);
+                to += len;
             } else {
                 levels.push_null();
             }

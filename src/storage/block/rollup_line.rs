@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::RollupSeries;
 use crate::model::hours::{Summary, whole_hours};
 use crate::model::number::format_json;
+use crate::model::spread::{STEPS, Spread};
 use crate::model::{Columns, Histogram, Labels, ResetHint, Span, TimeRange, TimeRanges, is_stale, stale_nan};
 
 const VERSION: u32 = 1;
@@ -37,6 +38,8 @@ struct Hour {
     max: Number,
     sum: Number,
     lost: Number,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    spread: Option<[u16; STEPS]>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -90,7 +93,8 @@ impl RollupLine {
     pub fn of(RollupSeries { labels, tails, hours }: &RollupSeries) -> Self {
         let hour = |s: &Summary| {
             let [first, last, min, max, sum, lost] = [s.first, s.last, s.min, s.max, s.sum, s.lost].map(Number);
-            Hour { first_ts: s.first_t, last_ts: s.last_t, count: s.count, first, last, min, max, sum, lost }
+            let spread = s.spread.is_known().then_some(s.spread.0);
+            Hour { first_ts: s.first_t, last_ts: s.last_t, count: s.count, first, last, min, max, sum, lost, spread }
         };
         let sample = |at: usize| Sample {
             ts: tails.timestamps[at],
@@ -117,7 +121,8 @@ impl RollupLine {
     pub fn into_series(self) -> Result<RollupSeries, String> {
         let summary = |h: &Hour| {
             let [first, last, min, max, sum, lost] = [h.first, h.last, h.min, h.max, h.sum, h.lost].map(|n| n.0);
-            Summary { first_t: h.first_ts, last_t: h.last_ts, count: h.count, first, last, min, max, sum, lost }
+            let (first_t, last_t, spread) = (h.first_ts, h.last_ts, Spread(h.spread.unwrap_or_default()));
+            Summary { first_t, last_t, count: h.count, first, last, min, max, sum, lost, spread }
         };
         let hours: Vec<Summary> = self.hours.iter().map(summary).collect();
         let end_of = |hour: &Summary| whole_hours(TimeRange::new(hour.first_t, hour.first_t)).end;

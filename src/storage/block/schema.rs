@@ -80,6 +80,15 @@ pub(crate) const HOUR_COLUMNS: [[&str; 2]; 6] = [
     ["lost_i", "lost_f"],
 ];
 
+/// The last column of an hours file, if the writer keeps spreads: a list with ten numbers per hour.
+pub(crate) const SPREAD_COLUMN: &str = "spread";
+
+pub(crate) fn hours_schema(has_spreads: bool) -> Schema {
+    let mut fields = file_schema(FileKind::Hours, &[]).fields().to_vec();
+    fields.extend(has_spreads.then(|| Field::new(SPREAD_COLUMN, list(DataType::Int64, true), true).into()));
+    Schema::new(fields)
+}
+
 /// The list columns of an hour timelines file.
 pub(crate) const HOUR_TIMELINE_COLUMNS: [&str; 3] = ["first_ts", "last_ts", "count"];
 
@@ -262,7 +271,7 @@ pub(crate) fn deletes_schema() -> Schema {
 pub fn union_schema(promoted: &[Arc<str>]) -> Schema {
     let mut fields: Vec<Field> = Vec::new();
     // Later columns come last, so that the earlier ones keep their positions.
-    let later = [deletes_schema(), super::write::postings_writer::schema()];
+    let later = [deletes_schema(), super::write::postings_writer::schema(), hours_schema(true)];
     for schema in FileKind::ALL.into_iter().map(|kind| file_schema(kind, promoted)).chain(later) {
         for field in schema.fields() {
             if !fields.iter().any(|f| f.name() == field.name()) {

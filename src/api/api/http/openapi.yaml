@@ -548,6 +548,18 @@ paths:
       - {$ref: '#/components/parameters/start'}
       - {$ref: '#/components/parameters/end'}
       responses: *object_replies
+  /api/v1/export/series:
+    post:
+      tags: [status]
+      operationId: export_series
+      summary: 'A page of whole series, as the Parquet `files` of a block in Base64. The last page has no `next`. The parameters may also come as a form'
+      parameters:
+      - *p_tenant
+      - {name: 'match[]', in: query, required: true, description: One selector, schema: {type: string}}
+      - {$ref: '#/components/parameters/start'}
+      - {$ref: '#/components/parameters/end'}
+      - {name: after, in: query, description: The `next` of the previous page as JSON, schema: {type: string}}
+      responses: *object_replies
   /api/v1/export/rollups:
     get:
       tags: [status]
@@ -954,6 +966,8 @@ paths:
     put: {tags: [operators], operationId: import_upload, summary: Uploads one Parquet file of an import, parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/import_id'}, {name: block, in: path, required: true, description: Name of the block, schema: {type: string}}, {name: kind, in: path, required: true, description: Kind of the file, schema: {type: string}}, {name: min_ts, in: path, required: true, description: First timestamp of the block in milliseconds, schema: {type: integer}}], responses: &imported {'204': {description: Stored}, default: {$ref: '#/components/responses/PlainError'}}}
   /api/v1/admin/imports/{id}/stored:
     post: {tags: [operators], operationId: import_stored, summary: The hours that the table has of the day `dayMs` and the `seriesHashes` in the body, parameters: *import, responses: *object_replies}
+  /api/v1/admin/imports/{id}/metadata:
+    post: {tags: [operators], operationId: import_metadata, summary: 'Stores the metadata in the body, which is the `data` of `/api/v1/metadata`', parameters: *import, responses: *imported}
   /api/v1/admin/imports/{id}/uncounted:
     post: {tags: [operators], operationId: import_uncounted, summary: Counts the samples of the uploaded block in the body that the summaries of expired hours ignore, parameters: *import, responses: *object_replies}
   /api/v1/admin/imports/{id}/commit:

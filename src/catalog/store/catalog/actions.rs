@@ -6,7 +6,7 @@
 //! *Not here:* version ordering (`meta::state`), checkpoints (`checkpoint`).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,17 @@ pub struct TableSchema {
     pub json: Arc<str>,
     /// `None` in schema version 1, which lets any Delta tool write the table.
     pub rules: Option<TableRules>,
+}
+
+impl TableSchema {
+    /// The schema of this build.
+    pub fn newest() -> Self {
+        static NEWEST: LazyLock<TableSchema> = LazyLock::new(|| {
+            let json = block::schema::delta_schema_json(&block::schema::DEFAULT_PROMOTED.map(Arc::from)).into();
+            TableSchema { version: 5, json, rules: Some(TableRules::read_only()) }
+        });
+        NEWEST.clone()
+    }
 }
 
 /// The protocol and properties that restrict other Delta tools. The proposing node sends them in its meta command, so

@@ -59,12 +59,16 @@ impl Delete {
 
     #[doc(hidden)]
     pub fn action(&self) -> Add {
+        let part = |it: &Matcher| serde_json::json!({"name": &*it.name, "op": it.op.as_str(), "value": &*it.value});
+        let parts = |selector: &Vec<Matcher>| Vec::from_iter(selector.iter().map(part));
         let tags = [
             (VERSION_TAG, self.version.to_string()),
             ("metrolith.deleteEpoch", self.epoch.to_string()),
             ("metrolith.deleteStart", self.range.start.to_string()),
             ("metrolith.deleteEnd", self.range.end.to_string()),
             ("metrolith.selectors", serde_json::json!(self.selectors).to_string()),
+            // For SQL, which cannot parse selectors.
+            ("metrolith.matchers", serde_json::json!(Vec::from_iter(self.matchers.iter().map(parts))).to_string()),
         ];
         Add {
             path: self.file.relative(),

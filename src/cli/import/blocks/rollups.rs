@@ -22,7 +22,7 @@ use crate::store::layout::HOURLY;
 use crate::transfer::tsdb::merge_samples;
 
 /// The buffer is uploaded once it takes about this much memory. No file of a block is larger.
-const MAX_BUFFER_BYTES: usize = 384 << 20;
+const MAX_BUFFER_BYTES: usize = 256 << 20;
 
 #[derive(Default)]
 pub(super) struct RollupBuffer {
@@ -41,7 +41,7 @@ impl BlockUploader<'_> {
     pub(in crate::cli::import) fn push_rollup(&mut self, series: &RollupSeries) -> anyhow::Result<()> {
         let hint = "the cluster cannot import rollups until all its nodes are upgraded";
         ensure!(self.protocol_level >= protocol::IMPORTED_ROLLUPS, hint);
-        let (accepted, mut days) = (self.accepted_for(&series.labels), Vec::new());
+        let (accepted, mut days) = (self.retention.times_of(&series.labels), Vec::new());
         let day_of = |hour: &Summary| accepted.contains(hour.last_t).then(|| hour.last_t.div_euclid(DAY_MS) * DAY_MS);
         for hour in &series.hours {
             match day_of(hour) {

@@ -324,6 +324,7 @@ impl<'a> Evaluation<'a> {
         let probe = self.recorder.clone().map(|recorder| PipelineProbe { recorder, stages: stage_nodes });
         let reader = (!matches!(leaf, Leaf::Ready)).then_some(at);
         let pipeline = Pipeline::new((leaf, series), at, stages, series_options);
+        let pipeline = pipeline.withholding_until(self.estimates.smoothed_until(plan, at));
         Ok((pipeline.with_probe(probe).with_estimator(self.estimator(at)), reader))
     }
 

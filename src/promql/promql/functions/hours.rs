@@ -103,6 +103,7 @@ impl HourKernel {
             max: matches!(self.function, HourFunction::Max(_) | HourFunction::Avg),
             sum: matches!(self.function, HourFunction::Sum | HourFunction::Avg),
             lost: matches!(&self.function, HourFunction::Rate(rate) if rate.is_counter()),
+            spread: false,
         }
     }
 

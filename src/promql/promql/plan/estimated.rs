@@ -101,6 +101,11 @@ impl EstimatedLeaf {
         self.length() == self.windows.range && kernel.is_some_and(|kernel| !(with_starts && kernel.aggregates().lost))
     }
 
+    /// Whether the function depends on how often each value occurred.
+    pub(crate) fn reads_distribution(&self) -> bool {
+        self.function.is_some_and(|it| is_percentile(it) || matches!(it, F::StddevOverTime | F::StdvarOverTime))
+    }
+
     pub(crate) fn request(&self, with_starts: bool) -> EstimateRequest {
         let ([end, last], length, every) = (self.ends(), self.length(), self.windows.grid.step);
         let (last_start, newest) = (last.saturating_sub(length), self.newest == Some(1));
@@ -111,7 +116,7 @@ impl EstimatedLeaf {
                 Some(F::Rate | F::Increase | F::Irate | F::Resets) => {
                     Aggregates { lost: true, ..Aggregates::default() }
                 }
-                _ => Aggregates::ALL,
+                _ => Aggregates { spread: self.reads_distribution(), ..Aggregates::ALL },
             },
             in_windows: SampleSelection {
                 range: TimeRange::new(end.saturating_sub(length) + 1, last),
@@ -143,6 +148,11 @@ impl EstimatedLeaf {
     }
 }
 
+/// Whether hourly means say nothing about the function's result.
+pub(crate) fn is_percentile(function: F) -> bool {
+    matches!(function, F::QuantileOverTime | F::MadOverTime)
+}
+
 /// The effect of borders on a plan.
 #[derive(Debug, Default)]
 pub struct Estimates {
@@ -156,7 +166,15 @@ impl Estimates {
         *self.until.get(id.0 as usize)?
     }
 
-    /// The number of the node's steps up to that time.
+    /// If the node is a percentile of a subquery: the last time at which that has hourly means in place of samples.
+    /// Steps on the hour read the samples that rollups keep.
+    pub(crate) fn smoothed_until(&self, plan: &Plan, id: NodeId) -> Option<i64> {
+        let Op::RangeCall { function, range, .. } = &plan.node(id).op else { return None };
+        let RangeInput::Subquery(inner) = range.input else { return None };
+        self.until(inner).filter(|_| is_percentile(*function) && plan.node(inner).grid.step % HOUR_MS != 0)
+    }
+
+    /// The number of the node's steps that may depend on an estimate.
     pub(crate) fn steps(&self, plan: &Plan, id: NodeId) -> usize {
         self.until(id).map_or(0, |until| plan.node(id).grid.iter().take_while(|t| *t <= until).count())
     }

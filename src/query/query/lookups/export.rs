@@ -1,8 +1,12 @@
-//! What an export needs besides remote read: where the next raw samples are, and the hours that only rollups have.
+//! What an export reads: where the next raw samples are, whole series (`scan`, `page`), and the hours that only rollups
+//! have.
 //!
 //! *Invariants:* the work of one call is bounded, and its answer says where to go on.
 //!
 //! *Not here:* the format of rollups (`transfer::rollups`), the command (`cli::export`).
+
+pub mod page;
+pub mod scan;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -105,8 +109,15 @@ impl Querier {
         };
         let times =
             |head: &mut HeadReader<'_>, _: &[Matcher]| crate::query::services::unflushed::times_in(head, tenant);
-        let (heads, blocks) = self.read(&self.barrier().await, query, budget, times).await?;
-        let (matchers, unflushed) = (cancellable(matchers, budget), heads.into_iter().flat_map(|h| h.found).collect());
+        let (local, matchers) = (self.barrier().await, cancellable(matchers, budget));
+        // An exemplar may lie outside all windows.
+        let exemplars = |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.exemplars(matchers, range);
+        let of_exemplars = HeadQuery { kind: HeadPartKind::Exemplars, matchers: &matchers, ..query };
+        let exemplars = self.read_heads(&local, of_exemplars, budget, exemplars).await?;
+        let exemplars = exemplars.into_iter().flat_map(|head| head.found).flat_map(|series| series.exemplars);
+        let (heads, blocks) = self.read(&local, query, budget, times).await?;
+        let windows = heads.into_iter().flat_map(|head| head.found);
+        let unflushed = windows.chain(exemplars.map(|exemplar| TimeRange::new(exemplar.t, exemplar.t))).collect();
         Ok(Export { blocks, readers: &self.blocks, budget, matchers, range, unflushed })
     }
 }

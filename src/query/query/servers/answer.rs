@@ -40,7 +40,7 @@ pub(super) struct Fragment {
 }
 
 /// The body of a request for one selector. Without `types`, the answer is one message of samples.
-pub fn request_body(matchers: &[Matcher], range: TimeRange, types: &[ResponseType]) -> Result<Vec<u8>, snap::Error> {
+fn request_body(matchers: &[Matcher], range: TimeRange, types: &[ResponseType]) -> Result<Vec<u8>, snap::Error> {
     let matcher = |m: &Matcher| {
         let kind = match m.op {
             MatchOp::Equal => wire::label_matcher::Type::Eq,
@@ -286,7 +286,7 @@ async fn read_message(
 }
 
 /// The series of an answer that is one message of samples.
-pub fn decode_samples(body: &[u8]) -> Result<Vec<(Labels, Columns)>, String> {
+fn decode_samples(body: &[u8]) -> Result<Vec<(Labels, Columns)>, String> {
     let mut message = Bytes::from(snap::raw::Decoder::new().decompress_vec(body).map_err(|e| e.to_string())?);
     // The only result has the layout of a write request.
     let (_, result) = next_field(&mut message).map_err(|e| e.to_string())?.ok_or("it has no result")?;

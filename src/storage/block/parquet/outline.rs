@@ -179,6 +179,11 @@ impl GroupOutline {
         start..start + ids[start..].partition_point(|id| i64::from(*id) <= self.series.1)
     }
 
+    /// Whether all its series come before the one with this id.
+    pub(in crate::block) fn ends_before(&self, id: u32) -> bool {
+        self.series.1 < i64::from(id)
+    }
+
     fn fields(&self) -> [i64; FIELDS] {
         let [(a, b), (c, d), (e, f)] =
             [&self.metadata, &self.offset_indexes, &self.pages].map(|range| (range.start as i64, range.end as i64));

@@ -25,12 +25,13 @@ use super::select::AllocationCheck;
 use super::selector::SeriesRow;
 use super::timeline_pages::{TimelinePages, required};
 use crate::block::Result;
-use crate::block::hours::{Field, Form, PAGE_ROWS};
+use crate::block::hours::{Field, Form, List, PAGE_ROWS};
 use crate::block::parquet::pages::{ListColumn, ListKind, RowValues};
 use crate::block::parquet::sparse::SparseFile;
-use crate::block::schema::{HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS};
+use crate::block::schema::HOUR_TIMELINE_COLUMNS;
 use crate::model::decimal::Decimal;
 use crate::model::hours::{Aggregates, Summary};
+use crate::model::spread::{STEPS, Spread};
 use crate::model::{Columns, Labels, SampleSelection, TimeRange, TimeRanges};
 
 /// A batch of striped rows takes a few from each page, which spreads the cost of finding it.
@@ -57,7 +58,7 @@ struct HourTimeline {
 struct Batch {
     /// The Parquet row group.
     group: usize,
-    /// The selected rows of the whole row group, for each of [`lists`].
+    /// The selected rows of the whole row group, for each of `FetchedHours::lists`.
     lists: Arc<[SelectedRows]>,
     /// A range of `FetchedHours::hits`.
     hits: Range<usize>,
@@ -71,6 +72,8 @@ struct FetchedHours {
     bytes: SparseFile,
     /// The fields to decode. `First` and `Last` come first, because others may be implied by them.
     fields: Vec<Field>,
+    /// The columns that may hold them, and last that of the spreads if they are wanted.
+    lists: Vec<List>,
     timelines: HashMap<u32, HourTimeline>,
     hits: Vec<RowHit>,
     batches: Vec<Batch>,
@@ -138,19 +141,21 @@ impl OpenBlock {
         admit(wanted.iter().map(|row| size_of::<(PackedHours, RowHit)>() + row.labels.heap_bytes()).sum())?;
         let (rows, groups) = rows.hits(&SeriesRow::ids(wanted), selection.samples.range).await?;
         admit(rows.file.page_index_bytes())?;
-        let Aggregates { min, max, sum, lost } = selection.aggregates;
+        let Aggregates { min, max, sum, lost, spread } = selection.aggregates;
         let fields = Field::ALL.into_iter().zip([true, true, min, max, sum, lost]);
         let fields: Vec<Field> = fields.filter_map(|(field, is_wanted)| is_wanted.then_some(field)).collect();
+        let values = fields.iter().flat_map(|it| [Form::Decimals, Form::Doubles].map(|form| List::Values(*it, form)));
+        let lists = Vec::from_iter(values.chain(spread.then_some(List::Spreads)));
         let (mut hits, mut batches, mut byte_ranges) = (Vec::new(), Vec::new(), Vec::new());
         for (group, in_group) in groups {
-            let select = |(field, form): (Field, Form)| {
-                let with_list = in_group.iter().filter(|hit| field.form_in(hit.forms) == form);
+            let select = |list: &List| {
+                let with_list = in_group.iter().filter(|hit| list.width_in(hit.forms) > 0);
                 SelectedRows::new(with_list.map(|hit| hit.row).collect())
             };
-            let selected: Arc<[SelectedRows]> = lists(&fields).map(select).collect();
-            for ((field, form), list) in lists(&fields).zip(selected.iter()).filter(|(_, list)| !list.is_empty()) {
-                rows.file.ranges(group, &[column_name(field, form)], &list.row_set(), &mut byte_ranges)?;
-                admit(list.heap_bytes(|| list_column(&rows.file, group, field, form).map_or(0, |c| c.page_bytes())))?;
+            let selected: Arc<[SelectedRows]> = lists.iter().map(select).collect();
+            for (list, wanted) in lists.iter().zip(selected.iter()).filter(|(_, wanted)| !wanted.is_empty()) {
+                rows.file.ranges(group, &[list.name()], &wanted.row_set(), &mut byte_ranges)?;
+                admit(wanted.heap_bytes(|| list_column(&rows.file, group, *list).map_or(0, |c| c.page_bytes())))?;
             }
             for page in split_into_batches(&in_group) {
                 let (range, lists) = (hits.len()..hits.len() + page.len(), Arc::clone(&selected));
@@ -162,8 +167,8 @@ impl OpenBlock {
         let timelines = self.read_hour_timelines(&rows.file, &hits, &selection.samples, admit);
         let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
         let longest = timelines.values().map(|timeline| timeline.hours.len()).max().unwrap_or(0);
-        admit(MAX_BATCH_ROWS * longest * fields.len() * size_of::<f64>())?;
-        let fetched = Arc::new(FetchedHours { rows, bytes, fields, timelines, hits, batches });
+        admit(MAX_BATCH_ROWS * longest * (fields.len() + STEPS * usize::from(spread)) * size_of::<f64>())?;
+        let fetched = Arc::new(FetchedHours { rows, bytes, fields, lists, timelines, hits, batches });
         let positions =
             fetched.batches.iter().enumerate().flat_map(|(batch, b)| b.hits.clone().map(move |at| (batch, at)));
         let series = positions.filter_map(|(batch, at)| {
@@ -217,18 +222,9 @@ impl HourTimeline {
     }
 }
 
-/// The list columns that may hold `fields`.
-fn lists(fields: &[Field]) -> impl Iterator<Item = (Field, Form)> + '_ {
-    fields.iter().flat_map(|field| [(*field, Form::Decimals), (*field, Form::Doubles)])
-}
-
-fn column_name(field: Field, form: Form) -> &'static str {
-    HOUR_COLUMNS[field as usize][usize::from(form == Form::Doubles)]
-}
-
-fn list_column(file: &OpenFile, group: usize, field: Field, form: Form) -> std::result::Result<ListColumn, String> {
-    let kind = if form == Form::Doubles { ListKind::Doubles } else { ListKind::Decimals };
-    ListColumn::named(file, group, column_name(field, form), kind)
+fn list_column(file: &OpenFile, group: usize, list: List) -> std::result::Result<ListColumn, String> {
+    let kind = if matches!(list, List::Values(_, Form::Doubles)) { ListKind::Doubles } else { ListKind::Decimals };
+    ListColumn::named(file, group, list.name(), kind)
 }
 
 /// Divides the hits of a row group into batches: by page, unless stripes have put adjacent series on different pages.
@@ -246,30 +242,29 @@ impl FetchedHours {
         let timelines = timelines.ok_or("rows refer to missing timelines")?;
         let mut rows: Vec<Vec<f64>> =
             timelines.iter().map(|timeline| Vec::with_capacity(timeline.hours.len() * self.fields.len())).collect();
-        for ((field, form), selected) in lists(&self.fields).zip(batch.lists.iter()) {
-            let with_list = (0..hits.len()).filter(|i| field.form_in(hits[*i].forms) == form);
+        for (list, selected) in self.lists.iter().zip(batch.lists.iter()) {
+            let with_list = (0..hits.len()).filter(|i| list.width_in(hits[*i].forms) > 0);
             let (indexes, numbers): (Vec<usize>, Vec<u32>) = with_list.map(|i| (i, hits[i].row)).unzip();
             if indexes.is_empty() {
                 continue;
             }
-            let column = list_column(&self.rows.file, batch.group, field, form)?;
+            let column = list_column(&self.rows.file, batch.group, *list)?;
             selected.read(&column, &self.bytes, &numbers, |n, row| {
                 let i = indexes[n];
-                gather(row, &hits[i], timelines[i], &mut rows[i])
+                gather(row, *list, &hits[i], timelines[i], &mut rows[i])
             })?;
         }
         Ok(rows)
     }
 
     /// Appends the hours of a row, given its decoded lists.
-    fn assemble(&self, hit: &RowHit, lists: &[f64], out: &mut Vec<Summary>) {
+    fn assemble(&self, hit: &RowHit, mut lists: &[f64], out: &mut Vec<Summary>) {
         let Some(timeline) = self.timelines.get(&hit.timeline).filter(|timeline| !timeline.hours.is_empty()) else {
             return;
         };
-        let mut lists = lists.chunks_exact(timeline.hours.len());
         let stored = Field::ALL.map(|field| {
             let is_stored = self.fields.contains(&field) && field.form_in(hit.forms) != Form::Implied;
-            if is_stored { lists.next().unwrap_or_default() } else { &[] }
+            if is_stored { lists.split_off(..timeline.hours.len()).unwrap_or_default() } else { &[] }
         });
         // One pass sets the fields that rates need, because a second one would read all summaries again.
         let [first, last, .., lost] = stored;
@@ -286,18 +281,27 @@ impl FetchedHours {
                 values => hours.zip(values).for_each(|(hour, v)| *field.of(hour) = *v),
             }
         }
+        // Only spreads are left.
+        for (hour, counts) in out[start..].iter_mut().zip(lists.as_chunks::<STEPS>().0) {
+            hour.spread = Spread(counts.map(|count| count as u16));
+        }
     }
 }
 
 /// Appends the selected values of a row to `out`.
 fn gather(
     mut row: RowValues<'_, '_>,
+    list: List,
     hit: &RowHit,
     timeline: &HourTimeline,
     out: &mut Vec<f64>,
 ) -> std::result::Result<(), String> {
-    if row.len != timeline.len || !row.nulls.is_empty() {
+    if row.len != timeline.len * list.width_in(hit.forms) || !row.nulls.is_empty() {
         return Err(format!("a row has {} values for {} hours", row.len, timeline.len));
+    }
+    if list == List::Spreads {
+        let positions = timeline.positions.iter().flat_map(|hour| hour * STEPS as u32..(hour + 1) * STEPS as u32);
+        return row.gather(&Vec::from_iter(positions), out, |n| n as f64);
     }
     // A decimal is stored as the integer `n` and means `n * mul / 10^scale`. Plain integers need no scaling.
     match hit.decimal.filter(|decimal| *decimal != Decimal::INTEGER) {

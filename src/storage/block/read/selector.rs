@@ -73,6 +73,12 @@ impl SeriesCursor {
         self.remaining
     }
 
+    /// Passes over the ids below `id`.
+    pub fn skip_to(&mut self, id: u32) {
+        self.next_id = self.next_id.max(id);
+        self.remaining = self.candidates.within(self.next_id..u32::MAX).map(|run| run.len()).sum();
+    }
+
     /// Takes up to `max` ids, ascending.
     pub fn take_ids(&mut self, max: usize) -> Vec<u32> {
         let mut ids: Vec<u32> = Vec::new();

@@ -26,7 +26,7 @@ use parquet::schema::types::ColumnPath;
 use super::postings_writer;
 use super::spool::Spool;
 use crate::block::integrity::checksums::SealingWriter;
-use crate::block::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, VERSION_KEY};
+use crate::block::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, SPREAD_COLUMN, VERSION_KEY};
 use crate::block::{StoredKind, Version};
 
 /// Large enough that the crate never splits a batch or ends a page because of its size.
@@ -88,10 +88,7 @@ pub(crate) fn properties(kind: StoredKind, version: Version, level: i32) -> Resu
         // `histograms` encodes the pages of its own column.
         FileKind::Histograms => with_created_column(slice_properties(base, zstd), zstd),
         FileKind::Exemplars => delta(base, "series_id").set_compression(zstd).set_data_page_row_count_limit(1024),
-        FileKind::Hours => HOUR_COLUMNS.iter().fold(slice_properties(base, zstd), |p, [decimals, doubles]| {
-            let p = with_list_column(p, &format!("{decimals}.list.element"), zstd, Encoding::DELTA_BINARY_PACKED);
-            with_list_column(p, &format!("{doubles}.list.element"), zstd, Encoding::PLAIN)
-        }),
+        FileKind::Hours => hour_properties(base, zstd),
         FileKind::HourTimelines => HOUR_TIMELINE_COLUMNS.iter().fold(delta(base, "timeline_id"), |p, name| {
             with_list_column(p, &format!("{name}.list.element"), zstd, Encoding::DELTA_BINARY_PACKED)
         }),
@@ -105,6 +102,15 @@ fn slice_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterProp
     let p = with_scalar_column(p, "timeline_id", Encoding::DELTA_BINARY_PACKED);
     // The scalar columns are read once per row group and cached (`directory`), so compression pays off.
     p.set_compression(zstd)
+}
+
+fn hour_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
+    let integers = HOUR_COLUMNS.iter().map(|[decimals, _]| *decimals).chain([SPREAD_COLUMN]);
+    let doubles = HOUR_COLUMNS.iter().map(|[_, doubles]| (*doubles, Encoding::PLAIN));
+    let lists = integers.map(|name| (name, Encoding::DELTA_BINARY_PACKED)).chain(doubles);
+    lists.fold(slice_properties(p, zstd), |p, (name, encoding)| {
+        with_list_column(p, &format!("{name}.list.element"), zstd, encoding)
+    })
 }
 
 fn series_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {

@@ -30,6 +30,8 @@ pub struct WriterOptions {
     pub level: i32,
     /// zstd level of the series and postings files, which are small.
     pub series_level: i32,
+    /// Whether a rollup keeps the spreads of its hours.
+    pub has_spreads: bool,
 }
 
 impl WriterOptions {
@@ -44,6 +46,7 @@ impl WriterOptions {
             page_rows: 32,
             level: 3,
             series_level: 9,
+            has_spreads: false,
         }
     }
 

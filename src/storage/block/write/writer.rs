@@ -33,7 +33,7 @@ use crate::block::hours::{self, HourRows};
 use crate::block::order::Key;
 use crate::block::parquet::page_compressor::PageCompressor;
 use crate::block::samples::SampleRows;
-use crate::block::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, file_schema};
+use crate::block::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, file_schema, hours_schema};
 use crate::block::series::SeriesFileRow;
 use crate::block::timelines::Timelines;
 use crate::block::{Error, Result, StoredKind, Version, exemplars, slices};
@@ -232,7 +232,8 @@ impl BlockWriter {
         let buffered = &mut self.buffered;
         if !hours.is_empty() {
             buffered.hours.push(id, hours, self.hour_timelines.intern(&hours::timeline_of(hours))?, &self.metric);
-            buffered.hours_bytes += hours.len() * HOUR_COLUMNS.len() * size_of::<f64>();
+            let counts = if self.options.has_spreads { buffered.hours.add_spreads(hours) } else { 0 };
+            buffered.hours_bytes += (hours.len() * HOUR_COLUMNS.len() + counts) * size_of::<f64>();
         }
         buffered.values += match self.files.version {
             Version::V1 => values + hours.len(),
@@ -334,8 +335,12 @@ impl BlockWriter {
             if is_striped {
                 hours.stripe(key_of);
             }
-            let output = self.files.get_or_create(&mut self.hours, FileKind::Hours, level)?;
-            hours.write(&mut output.file, &self.name)?;
+            let has_spreads = self.options.has_spreads;
+            let output = match &mut self.hours {
+                Some(output) => output,
+                none => none.insert(self.files.create(FileKind::Hours.into(), &hours_schema(has_spreads), level)?),
+            };
+            hours.write(&mut output.file, &self.name, has_spreads)?;
             output.record_rows(&hours.rows)?;
             let pages = hours.rows.len() * HOUR_COLUMNS.len() / hours::PAGE_ROWS;
             self.retained_bytes += 2 * RETAINED_GROUP_BYTES + pages * RETAINED_PAGE_BYTES;

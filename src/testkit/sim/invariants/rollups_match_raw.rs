@@ -41,6 +41,10 @@ async fn compare(world: &World, table: &TableSnapshot) -> Result<Option<String>,
         samples.into_iter().filter(|(t, _)| !pending_hours.contains(*t)).for_each(|(t, v)| columns.push_float(t, v));
         summarise(&columns, &mut expected);
         stored.retain(|hour| !pending_hours.contains(hour.last_t));
+        // Earlier protocol levels keep no spreads.
+        if stored.iter().any(|hour| hour.spread.is_known()) {
+            crate::model::spread::add_spreads(labels.metric(), &columns, &mut expected);
+        }
         if stored != expected {
             let difference = stored.iter().zip(&expected).find(|(a, b)| a != b);
             return Ok(Some(format!("{labels}: {} hours instead of {}; {difference:?}", stored.len(), expected.len())));

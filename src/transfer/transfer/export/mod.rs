@@ -56,21 +56,15 @@ pub struct Summary {
     pub samples: u64,
     /// Size of the output, including TSDB blocks that an earlier, equal export had already written.
     pub bytes: u64,
-    /// Counts of the items that the format cannot hold. Each key names the items and gives the reason, for example
-    /// "stale markers (only TSDB blocks keep them)".
+    /// Counts of the items that the format cannot hold. Each key names the items, for example
+    /// "stale markers".
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-const STALE_MARKERS: &str = "stale markers (only TSDB blocks keep them)";
-const START_TIMESTAMPS: &str = "start timestamps of exported samples (only Parquet keeps them)";
+const STALE_MARKERS: &str = "stale markers";
+const START_TIMESTAMPS: &str = "start timestamps";
 
 impl Summary {
-    /// Whether a key of [`Self::left_out`] counts measured values, and not marks that accompany them.
-    #[doc(hidden)]
-    pub fn is_loss(what: &str) -> bool {
-        ![STALE_MARKERS, START_TIMESTAMPS].contains(&what)
-    }
-
     fn leave_out(&mut self, what: &'static str, count: usize) {
         if count > 0 {
             *self.left_out.entry(what).or_default() += count as u64;

@@ -88,7 +88,7 @@ fn text(format: Format, series: &[Series]) -> String {
 
 /// The counts of what was left out, each with the words before the reason.
 fn left_out(summary: &Summary) -> Vec<(&str, u64)> {
-    summary.left_out.iter().map(|(what, count)| (what.split_once(" (").unwrap().0, *count)).collect()
+    summary.left_out.iter().map(|(what, count)| (what.split(" (").next().unwrap(), *count)).collect()
 }
 
 #[test]

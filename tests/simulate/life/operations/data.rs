@@ -334,7 +334,7 @@ pub(super) fn export(life: &mut Life) -> Option<()> {
     let (path, start) =
         (life.home.join(format!("export{}", life.age)).display().to_string(), seconds(START_MS - 60 * DAY));
     life.command(&format!(
-        "export --url $URL --tenant {tenant} --start {start} --format tsdb -o {path} {{__name__=~'h|m|n|r'}}"
+        "export --url $URL --tenant {tenant} --start {start} --format table -o {path} {{__name__=~'h|m|n|r'}}"
     ));
     life.notes.exports.push((path, state));
     Some(())

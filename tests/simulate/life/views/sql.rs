@@ -71,7 +71,11 @@ impl Life {
     pub(crate) fn table_files(&mut self, tenant: &str) -> Vec<String> {
         let views =
             self.try_command(&format!("table sql --bucket {} --tenant {tenant}", self.bucket)).unwrap_or_default();
-        views.split('\'').filter_map(|url| Some(url.strip_prefix(&self.bucket)?[1..].to_owned())).collect()
+        views
+            .split('\'')
+            .filter_map(|url| Some(url.strip_prefix(&self.bucket)?[1..].to_owned()))
+            .filter(|key| key.ends_with(".parquet"))
+            .collect()
     }
 
     fn points(&mut self, tenant: &'static str) -> Vec<(Key, i64)> {

@@ -17,7 +17,7 @@ use crate::api::http::reply::{ApiError, ErrorType, no_data, success};
 use crate::api::http::tenant::Tenant;
 use crate::env::work::offload;
 use crate::error::{Error, Kind};
-use crate::ingest::import::{ImportedBlock, Importer, RegistrationReply};
+use crate::ingest::import::{ImportedBlock, Importer, Registration, RegistrationReply};
 use crate::model::{TenantId, TimeRange};
 use crate::recovery::Recovery;
 use crate::recovery::runs::{Run, Task};
@@ -35,7 +35,7 @@ pub(super) async fn status(
     Tenant(tenant): Tenant,
     Path(id): Path<String>,
 ) -> Result<Response, ApiError> {
-    Ok(success(&importer(&app, &tenant, &id).status().await.map_err(|e| ApiError::of(&e))?))
+    Ok(reply(&app, &tenant, importer(&app, &tenant, &id).status().await.map_err(|e| ApiError::of(&e))?))
 }
 
 /// `POST /api/v1/admin/imports/{id}`: registers an import before its files are uploaded. With `again=true`, it starts
@@ -48,12 +48,15 @@ pub(super) async fn register(
 ) -> Result<Response, ApiError> {
     app.ingest.check_local(&tenant).map_err(|e| ApiError::of(&e))?;
     let registration = importer(&app, &tenant, &id).register(params.get("again") == Some("true")).await;
-    let (limits, now) = (app.ingest.config.limits_of(&tenant), app.ingest.clock.now_ms());
+    Ok(reply(&app, &tenant, registration.map_err(|e| ApiError::of(&e))?))
+}
+
+fn reply(app: &App, tenant: &TenantId, registration: Registration) -> Response {
+    let (limits, now) = (app.ingest.config.limits_of(tenant), app.ingest.clock.now_ms());
     let oldest =
         limits.keeps_by_selector().map(|(selector, keep)| (selector.map(str::to_owned), now.saturating_sub(keep)));
-    let registration = registration.map_err(|e| ApiError::of(&e))?;
     let protocol_level = app.ingest.flusher.views.current().protocol_level();
-    Ok(success(&RegistrationReply { registration, oldest_by_selector: oldest.collect(), protocol_level }))
+    success(&RegistrationReply { registration, oldest_by_selector: oldest.collect(), protocol_level })
 }
 
 /// `PUT /api/v1/admin/imports/{id}/files/{block}/{kind}/{min_ts}`.
@@ -64,6 +67,20 @@ pub(super) async fn upload(
     body: Bytes,
 ) -> Result<Response, ApiError> {
     importer(&app, &tenant, &id).upload((&block, &kind, min_ts), body).await.map_err(|e| ApiError::of(&e))?;
+    Ok(no_data())
+}
+
+/// `POST /api/v1/admin/imports/{id}/metadata`.
+pub(super) async fn metadata(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    Path(id): Path<String>,
+    body: Bytes,
+) -> Result<Response, ApiError> {
+    app.ingest.check_local(&tenant).map_err(|e| ApiError::of(&e))?;
+    let metadata = serde_json::from_slice(&body)
+        .map_err(|e| ApiError::new(ErrorType::BadData, format!("read the metadata: {e}")))?;
+    importer(&app, &tenant, &id).add_metadata(&metadata).await.map_err(|e| ApiError::of(&e))?;
     Ok(no_data())
 }
 

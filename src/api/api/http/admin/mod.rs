@@ -31,6 +31,7 @@ pub(super) fn tenant_routes() -> Router<App> {
         .route("/imports/{id}", get(boxed(imports::status)).post(boxed(imports::register)))
         .route("/imports/{id}/files/{block}/{kind}/{min_ts}", put(boxed(imports::upload)).layer(large_body))
         .route("/imports/{id}/stored", post(boxed(imports::stored)).layer(large_body))
+        .route("/imports/{id}/metadata", post(boxed(imports::metadata)).layer(large_body))
         .route("/imports/{id}/uncounted", post(boxed(imports::uncounted)))
         .route("/imports/{id}/commit", post(boxed(imports::commit)).layer(large_body))
 }

@@ -1,16 +1,20 @@
-//! The endpoints that `metrolith export` uses besides remote read.
+//! The endpoints that `metrolith export` and `metrolith rename` read.
 //!
 //! *Not here:* reading (`query::lookups::export`).
+
+use std::collections::BTreeMap;
 
 use axum::extract::State;
 use axum::response::Response;
 use futures::FutureExt;
 
+use super::blocked;
 use crate::api::http::app::App;
 use crate::api::http::params::Params;
-use crate::api::http::reply::{ApiError, success};
+use crate::api::http::reply::{ApiError, ErrorType, success};
 use crate::api::http::restriction::AsReader;
 use crate::api::http::tenant::Tenant;
+use crate::error::{Error, Kind};
 use crate::model::{Labels, Matcher, TenantId, TimeRange};
 use crate::promql::parse_selector;
 use crate::query::lookups::export::Position;
@@ -26,6 +30,31 @@ pub(super) async fn next(
     let (job, matchers, range) = parse(tenant, &params)?;
     let found = app.queries.look_up_as(&reader, job, move |querier, active| {
         async move { querier.export(&active.job.tenant, &matchers, range, &active.budget).await?.next_samples().await }.boxed()
+    });
+    Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
+}
+
+/// `POST /api/v1/export/series`.
+pub(super) async fn series(
+    State(app): State<App>,
+    AsReader(reader): AsReader,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let (job, matchers, range) = parse(tenant, &params)?;
+    if let Some(caveat) = app.queries.querier.tables.caveat(&job.tenant) {
+        let message =
+            format!("{caveat}. An export must be complete: ask another node, or retry when the bucket is back");
+        return Err(ApiError::of(&Error::new(Kind::Unavailable, message)));
+    }
+    blocked::check(&app, &job.tenant, &job.text, None).map_err(|e| ApiError::new(ErrorType::BadData, e))?;
+    let after = params.get("after").map(serde_json::from_str::<BTreeMap<String, String>>).transpose();
+    let after =
+        after.map_err(|e| ApiError::parameter("after", format!("expected the `next` of the last page: {e}")))?;
+    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+        let after = after.as_ref().map(Labels::from_pairs);
+        async move { querier.series_page(&active.job.tenant, (&matchers, range), after.as_ref(), &active.budget).await }
+            .boxed()
     });
     Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
 }

@@ -10,7 +10,7 @@ use crate::api::http::params::Params;
 use crate::api::http::reply::ApiError;
 use crate::model::Labels;
 
-/// Empty if the request has `external_labels=false`, as that of an export does.
+/// Empty if the request has `external_labels=false`.
 pub(super) fn of_request(app: &App, params: &Params) -> Result<Labels, ApiError> {
     if params.choices("external_labels", &[("true", true), ("false", false)])?.contains(&false) {
         return Ok(Labels::empty());

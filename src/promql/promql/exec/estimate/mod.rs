@@ -9,13 +9,14 @@
 //! 3. A function that summaries answer gets them cut at the edges of its windows. Any other gets made-up samples.
 //!
 //! *Invariants:* a known sample keeps its time and value, so a window that touches no gap is exact. Only samples that a
-//! window reads are made up.
+//! window reads are made up. A window has no value if it touches a gap whose hour tells too little for its function.
 //!
 //! *Not here:* which nodes are estimated (`plan::estimated`), joins of estimates (`overlaps`).
 
 mod known;
 pub(super) mod overlaps;
 mod ramp;
+mod scatter;
 mod shape;
 
 use std::ops::Range;
@@ -23,15 +24,42 @@ use std::ops::Range;
 use self::known::interleave;
 use self::ramp::Ramp;
 use super::EngineOptions;
+use super::column::Column;
 use super::error::Error;
 use super::pipeline::reader::SeriesHours;
+use super::range::RangeFunction;
 use crate::model::hours::Summary;
 use crate::model::{Columns, TimeRange, is_stale};
+use crate::promql::annotations::Annotations;
+use crate::promql::functions::window::ABSENT;
 use crate::promql::plan::estimated::EstimatedLeaf;
 use crate::promql::signature::FunctionName as F;
 
 /// Some samples of a ramp, by their numbers.
 type Part = (Ramp, Range<i64>);
+
+pub(super) const NO_SPREAD: &str = "some steps have no value: raw samples have expired, and their rollups keep no \
+    distribution for a percentile; a subquery with a step of 1h reads one sample of each hour";
+pub(super) const SMOOTHED_SUBQUERY: &str = "some steps have no value: raw samples have expired, so the subquery would \
+    give a percentile of hourly means; give it a step of 1h, or apply the function to a stored series";
+
+/// Takes away the values of the steps whose windows touch `unknown` times, and warns with `reason` if there are any.
+pub(super) fn withhold(
+    unknown: &[TimeRange],
+    function: &RangeFunction,
+    column: &mut Column,
+    (notes, reason): (&mut Annotations, &str),
+) {
+    let mut is_touched = false;
+    for times in unknown {
+        let steps = function.windows.steps_over(&[times.start, times.end], column.values.len());
+        is_touched |= !steps.is_empty();
+        column.values[steps].fill(ABSENT);
+    }
+    if is_touched {
+        notes.warning(function.span, reason);
+    }
+}
 
 pub(crate) struct Estimator {
     pub leaf: EstimatedLeaf,
@@ -46,10 +74,11 @@ impl Estimator {
         interleave(samples, &ends);
     }
 
-    /// Turns what storage has of a series into the input of the leaf.
-    pub(super) fn estimate(&self, samples: &mut Columns, hours: &mut SeriesHours) -> Result<(), Error> {
+    /// Turns what storage has of a series into the input of the leaf. Returns the times that no window may read.
+    pub(super) fn estimate(&self, samples: &mut Columns, hours: &mut SeriesHours) -> Result<Vec<TimeRange>, Error> {
+        let mut unknown = Vec::new();
         if !hours.is_used {
-            return Ok(());
+            return Ok(unknown);
         }
         self.complete(samples, &hours.all);
         let lacks_sums = matches!(self.leaf.function, Some(F::SumOverTime | F::AvgOverTime))
@@ -66,7 +95,12 @@ impl Estimator {
             }
             ramps.clear();
             if hour.last_t <= self.leaf.border {
-                shape::fill(&self.leaf, &hour, samples, &mut ramps);
+                if shape::supports(&self.leaf, &hour) {
+                    shape::fill(&self.leaf, &hour, samples, &mut ramps);
+                } else {
+                    let gaps = known::gaps(&hour, samples);
+                    unknown.extend(gaps.iter().map(|gap| TimeRange::new(gap.time(1), gap.time(gap.count))));
+                }
             }
             match hours.is_used {
                 true => self.cut(&hour, (samples, &ramps), &mut hours.all, &mut parts),
@@ -75,7 +109,7 @@ impl Estimator {
         }
         let made_up = self.make_up(&parts, samples)?;
         interleave(samples, &made_up);
-        Ok(())
+        Ok(unknown)
     }
 
     /// Appends the parts of a ramp that windows read.

@@ -1,4 +1,4 @@
-//! Evenly spaced samples on a straight line, which are computed on demand.
+//! Evenly spaced samples on a straight line or with a distribution, which are computed on demand.
 //!
 //! *Invariants:* the samples of a gap have distinct times, strictly between those of its two known samples.
 //!
@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::scatter::Scatter;
 use crate::model::histogram::{add, scaled, sub};
 use crate::model::hours::{Summary, higher, lower};
 use crate::model::{Columns, Histogram, ResetHint};
@@ -65,6 +66,8 @@ pub(super) struct Ramp {
     pub gap: Gap,
     pub first: Knot,
     pub last: Knot,
+    /// Gives the values in place of the knots. Summaries never come from such a ramp.
+    pub scatter: Option<Scatter>,
 }
 
 impl Ramp {
@@ -84,7 +87,7 @@ impl Ramp {
         let (first_t, last_t, count) =
             (self.time(numbers.start), self.time(numbers.end - 1), (numbers.end - numbers.start) as u32);
         let (min, max, sum) = (lower(first, last), higher(first, last), first.midpoint(last) * f64::from(count));
-        Summary { first_t, last_t, count, first, last, min, max, sum, lost: 0.0 }
+        Summary { first_t, last_t, count, first, last, min, max, sum, ..Summary::default() }
     }
 
     pub(super) fn append(&self, numbers: Range<i64>, known: &Columns, out: &mut Columns) {
@@ -92,7 +95,11 @@ impl Ramp {
         let ends = known.histogram(left).zip(known.histogram(right));
         let growth = ends.and_then(|(left, right)| sub(right, left).ok());
         for number in numbers {
-            let (t, value) = (self.time(number), self.gap.interpolate(self.first, self.last, number));
+            let t = self.time(number);
+            let value = match &self.scatter {
+                Some(scatter) => scatter.value(number, self.gap.count),
+                None => self.gap.interpolate(self.first, self.last, number),
+            };
             if let Some((left, _)) = ends {
                 let grown = growth
                     .as_ref()

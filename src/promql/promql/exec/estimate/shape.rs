@@ -11,16 +11,44 @@
 
 use super::known;
 use super::ramp::{Gap, Knot, Ramp};
+use super::scatter::Scatter;
 use crate::model::Columns;
 use crate::model::hours::{Summary, ceil_hour};
 use crate::model::time::HOUR_MS;
-use crate::promql::plan::estimated::EstimatedLeaf;
+use crate::promql::plan::estimated::{EstimatedLeaf, is_percentile};
 use crate::promql::signature::FunctionName as F;
 
 /// What is left of `lost` after subtracting the known resets, from rounding alone.
 const RELATIVE_ERROR: f64 = 1e-12;
 /// A number of samples that is computed from a sum counts as whole within this.
 const WHOLE_TOLERANCE: f64 = 1e-6;
+
+/// Whether an hour's summary tells enough for the function.
+pub(super) fn supports(leaf: &EstimatedLeaf, hour: &Summary) -> bool {
+    !leaf.function.is_some_and(is_percentile) || hour.spread.is_known() || has_plain_shape(hour)
+}
+
+/// Whether the ends and the mean of an hour leave little doubt about its values.
+fn has_plain_shape(hour: &Summary) -> bool {
+    hour.has_histograms() || hour.min == hour.max || hour.min.is_nan() || hour.never_falls() || is_state(hour)
+}
+
+/// The distribution of the expired values, whose mean is `mean`, if the function needs it.
+fn scatter(
+    leaf: &EstimatedLeaf,
+    hour: &Summary,
+    known: impl Iterator<Item = f64> + Clone,
+    mean: f64,
+) -> Option<Scatter> {
+    let function = leaf.function.filter(|_| leaf.reads_distribution())?;
+    let stored = Scatter::of_spread(hour, known.clone());
+    if is_percentile(function) {
+        // Moving the levels to the mean could double the error of a single one.
+        return stored;
+    }
+    let guessed = || Scatter::like_known(hour, known).filter(|_| !has_plain_shape(hour));
+    stored.or_else(guessed).map(|scatter| scatter.with_mean(mean))
+}
 
 /// Appends the ramps of an hour.
 pub(super) fn fill(leaf: &EstimatedLeaf, hour: &Summary, samples: &Columns, out: &mut Vec<Ramp>) {
@@ -29,6 +57,11 @@ pub(super) fn fill(leaf: &EstimatedLeaf, hour: &Summary, samples: &Columns, out:
     let Some(seen) = Summary::of(values.clone()).filter(|_| !gaps.is_empty()) else { return };
     let mean = (hour.sum - seen.sum) / gaps.iter().map(|gap| gap.count).sum::<i64>() as f64;
     let mean = if hour.min == hour.max { hour.min } else { mean };
+    if let Some(scatter) = scatter(leaf, hour, values.clone().map(|(_, v)| v), mean) {
+        let ramp =
+            |gap: Gap| Ramp { gap, first: (1, 0.0), last: (gap.count, 0.0), scatter: Some(scatter.over(gap.count)) };
+        return out.extend(gaps.into_iter().map(ramp));
+    }
     // What the known samples do not explain goes to a gap that falls, or else to the longest.
     let main = gaps
         .iter()
@@ -49,6 +82,8 @@ pub(super) fn fill(leaf: &EstimatedLeaf, hour: &Summary, samples: &Columns, out:
             (Some(F::Rate | F::Increase | F::Irate | F::Resets), _) => {
                 line.counter(lost.filter(|_| is_main).unwrap_or(0.0))
             }
+            // A shorter window would take the step from the mean to a known sample for a trend.
+            (Some(F::Deriv | F::PredictLinear), _) if leaf.length() > HOUR_MS && mean.is_finite() => line.tilted(hour, mean),
             (Some(F::Delta | F::Idelta | F::Deriv | F::PredictLinear), _) => line.straight(),
             (Some(F::MinOverTime), _) => line.flat(hour.min),
             (Some(F::MaxOverTime), Some(unit_ms)) => line.latest_time(hour.max, unit_ms),
@@ -129,7 +164,7 @@ impl Line<'_> {
         let [first, last] =
             [self.at.0 + 1, number.min(self.gap.count)].map(|n| (n, self.gap.interpolate(self.at, (number, value), n)));
         if first.0 <= last.0 {
-            self.out.push(Ramp { gap: self.gap, first, last });
+            self.out.push(Ramp { gap: self.gap, first, last, scatter: None });
             self.at = last;
         }
         self
@@ -146,6 +181,15 @@ impl Line<'_> {
 
     fn straight(&mut self) -> &mut Self {
         self.ramp(self.gap.count + 1, self.right)
+    }
+
+    /// Has the mean, and the slope of the straight line as far as the extremes allow: an end may be an outlier.
+    fn tilted(&mut self, hour: &Summary, mean: f64) -> &mut Self {
+        let Self { left, right, gap, .. } = *self;
+        let [first, last] = [1, gap.count].map(|number| gap.interpolate((0, left), (gap.count + 1, right), number));
+        let room = (mean - hour.min).min(hour.max - mean).max(0.0);
+        let rise = ((last - first) / 2.0).clamp(-room, room);
+        self.hold(1, mean - rise).ramp(gap.count, mean + rise)
     }
 
     /// So large a share of the samples, rounded.

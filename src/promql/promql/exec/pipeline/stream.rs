@@ -21,7 +21,7 @@ use super::helpers::Helpers;
 use super::parallel::{self, Seen, Take};
 use super::stage::Stage;
 use super::work::{InputSeries, Leaf, NameRemoval, ReadAmount, SeriesOptions, Worker};
-use crate::model::{Labels, METRIC_NAME, prefetch};
+use crate::model::{Labels, METRIC_NAME, TimeRange, prefetch};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{ScalarColumn, Series};
 use crate::promql::exec::control::{Budget, CancelToken};
@@ -150,6 +150,12 @@ impl Pipeline {
             function.expect_cut_hours();
         }
         self.worker.estimator = estimator.map(Arc::new);
+        self
+    }
+
+    /// Gives no value to the windows over a subquery that reach back to `until`, if that is set.
+    pub(crate) fn withholding_until(mut self, until: Option<i64>) -> Self {
+        self.worker.unknown.extend(until.map(|until| TimeRange::new(i64::MIN, until)));
         self
     }
 

@@ -17,12 +17,12 @@ use super::select::select;
 use super::stage::Stage;
 use crate::model::histogram::runs::HistogramRuns;
 use crate::model::labels::Quoted;
-use crate::model::{Columns, Labels, StepGrid};
+use crate::model::{Columns, Labels, StepGrid, TimeRange};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{Column, Series};
 use crate::promql::exec::counts::SampleCounts;
 use crate::promql::exec::error::Error;
-use crate::promql::exec::estimate::Estimator;
+use crate::promql::exec::estimate::{self, Estimator};
 use crate::promql::exec::labels::{TYPE_LABEL, drop_name, drop_reserved};
 use crate::promql::exec::profile::PipelineProbe;
 use crate::promql::exec::range::RangeFunction;
@@ -163,6 +163,8 @@ pub struct Worker {
     pub(super) probe: Option<PipelineProbe>,
     /// Set if some steps of the leaf need expired samples.
     pub(super) estimator: Option<Arc<Estimator>>,
+    /// The times that rollups cannot stand in for: of the most recent stored series, or of all series of a subquery.
+    pub(super) unknown: Vec<TimeRange>,
     columns: Columns,
     scratch: Columns,
     samples: RangeSamples,
@@ -183,6 +185,7 @@ impl Worker {
             rules: options,
             probe: None,
             estimator: None,
+            unknown: Vec::new(),
             columns: Columns::default(),
             scratch: Columns::default(),
             samples: RangeSamples::default(),
@@ -201,6 +204,7 @@ impl Worker {
             rules: self.rules,
             probe: self.probe.clone(),
             estimator: self.estimator.clone(),
+            unknown: self.unknown.clone(),
             columns: Columns::default(),
             scratch: Columns::default(),
             samples: RangeSamples::default(),
@@ -242,7 +246,7 @@ impl Worker {
                 self.read_samples(series.cursor.as_mut())?;
                 self.hours.read(series.cursor.as_mut(), &self.columns)?;
                 if let Some(estimator) = &self.estimator {
-                    estimator.estimate(&mut self.columns, &mut self.hours)?;
+                    self.unknown = estimator.estimate(&mut self.columns, &mut self.hours)?;
                 }
                 let run_bytes = if self.runs.is_empty() { 0 } else { self.runs.heap_bytes() };
                 let bytes = self.columns.heap_bytes() + run_bytes + size_of_val(&*self.hours.all);
@@ -311,10 +315,12 @@ impl Worker {
                     }
                     false => function.eval(&out.labels, &self.samples, &mut out.column, notes)?,
                 }
+                estimate::withhold(&self.unknown, function, &mut out.column, (notes, estimate::NO_SPREAD));
                 annotate_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
             }
             Leaf::Subquery { function, .. } => {
                 function.eval(&out.labels, &self.samples, &mut out.column, notes)?;
+                estimate::withhold(&self.unknown, function, &mut out.column, (notes, estimate::SMOOTHED_SUBQUERY));
                 annotate_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
             }
         }

@@ -61,7 +61,7 @@ impl Chunk<'_> {
     fn as_counter(&self, at: usize, before: f64) -> Summary {
         let (Grid { span, count }, min, max) = (self.grids[at], self.mins[at], self.maxs[at]);
         let (first_t, last_t, sum) = (span.start, span.end, self.sums[at]);
-        let rising = Summary { first_t, last_t, count, first: min, last: max, min, max, sum, lost: 0.0 };
+        let rising = Summary { first_t, last_t, count, first: min, last: max, min, max, sum, ..Summary::default() };
         let increase = self.totals[at] - at.checked_sub(1).map_or(before, |previous| self.totals[previous]);
         let error = RELATIVE_ERROR * self.totals[at].abs().max(max.abs());
         let step_to = |first: f64| if first < before { first } else { first - before };

@@ -1,0 +1,98 @@
+//! Compares an old series with the one that has its new labels.
+//!
+//! *Terms:* the *successor* is what the new series has besides copies of the old one's samples. An old sample is
+//! *superseded* if the successor is current at its time.
+//!
+//! *Invariants:* copying the missing samples changes neither the successor nor what it supersedes, so a rename can be
+//! repeated from any point.
+//!
+//! *Not here:* reading the series (`pass`).
+
+use crate::model::time::{HOUR_MS, LOOKBACK_MS};
+use crate::model::{Columns, Histogram, ResetHint, TimeRange, is_stale};
+
+/// How much of both series before a period tells whether the successor is current at its start.
+pub(super) const MARGIN_MS: i64 = HOUR_MS;
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Comparison {
+    /// The times of the old samples that are neither copied nor superseded.
+    pub missing: Vec<i64>,
+    pub superseded: u64,
+}
+
+/// Judges the samples of `old` in `period`.
+pub(super) fn compare(old: &Columns, new: &Columns, period: TimeRange) -> Comparison {
+    let (mut found, mut next, mut successor) = (Comparison::default(), 0, None);
+    for (at, &t) in old.timestamps.iter().enumerate() {
+        let mut is_copied = false;
+        while let Some(&own) = new.timestamps.get(next).filter(|own| **own <= t) {
+            is_copied = own == t && is_same((old, at), (new, next));
+            if !is_copied {
+                successor = Some((own, is_stale(new.values[next])));
+            }
+            next += 1;
+        }
+        if is_copied || !period.contains(t) {
+            continue;
+        }
+        let is_current = |(own, has_ended): (i64, bool)| own == t || (!has_ended && t - own <= reach(old, at));
+        match successor.is_some_and(is_current) {
+            true => found.superseded += 1,
+            false => found.missing.push(t),
+        }
+    }
+    found
+}
+
+/// For how long a sample of the successor stands for the series: a query's lookback, or the interval if that is longer.
+fn reach(old: &Columns, at: usize) -> i64 {
+    let neighbours = &old.timestamps[at.saturating_sub(1)..old.len().min(at + 2)];
+    neighbours.windows(2).map(|pair| pair[1] - pair[0]).min().unwrap_or(0).clamp(LOOKBACK_MS, MARGIN_MS)
+}
+
+fn is_same((a, i): (&Columns, usize), (b, j): (&Columns, usize)) -> bool {
+    // The value is the sum. A merge with other samples changes the hints of counters.
+    let counts = |h: &Histogram| {
+        let reset_hint = if h.reset_hint == ResetHint::Gauge { ResetHint::Gauge } else { ResetHint::Unknown };
+        Histogram { sum: 0.0, reset_hint, ..h.clone() }
+    };
+    a.values[i].to_bits() == b.values[j].to_bits()
+        && a.start(i) == b.start(j)
+        && a.histogram(i).map(|h| counts(h)) == b.histogram(j).map(|h| counts(h))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::stale_nan;
+    use crate::transfer::tsdb::merge_samples;
+
+    const MINUTE: i64 = 60_000;
+
+    fn series(samples: impl IntoIterator<Item = (i64, f64)>) -> Columns {
+        let mut columns = Columns::default();
+        samples.into_iter().for_each(|(minute, value)| columns.push_float(minute * MINUTE, value));
+        columns
+    }
+
+    #[test]
+    fn an_old_series_is_cut_only_where_its_successor_is_current() {
+        let (dense, hourly) = ([0, 2, 4, 6, 8, 10, 12], [0, 60, 120, 180]);
+        for (case, old, new, missing) in [
+            ("no successor", &dense[..], vec![], &dense[..]),
+            ("a successor", &dense, vec![(5, 9.0), (8, 9.0), (11, 9.0)], &[0, 2, 4]),
+            ("a rollback", &dense, vec![(3, 9.0), (5, stale_nan())], &[0, 2, 6, 8, 10, 12]),
+            ("a rollback without a marker", &dense, vec![(3, 9.0)], &[0, 2, 10, 12]),
+            ("both names in one scrape", &dense, vec![(10, 1.0), (12, 1.0)], &[0, 2, 4, 6, 8]),
+            ("rare samples", &hourly, vec![(90, 9.0), (150, 9.0)], &[0, 60]),
+        ] {
+            let (old, mut new) = (series(old.iter().map(|minute| (*minute, 1.0))), series(new));
+            let found = compare(&old, &new, TimeRange::all());
+            assert_eq!(Vec::from_iter(found.missing.iter().map(|t| t / MINUTE)), missing, "{case}");
+            merge_samples(&mut new, &series(missing.iter().map(|minute| (*minute, 1.0))));
+            let again = compare(&old, &new, TimeRange::all());
+            assert_eq!(again, Comparison { missing: Vec::new(), ..found }, "{case}, after the copy");
+        }
+    }
+}
