@@ -110,7 +110,9 @@ impl Args {
             (None, Some(Some("parquet"))) => ExportFormat::Parquet,
             (None, Some(Some("csv"))) => ExportFormat::Csv,
             (None, Some(Some("om" | "openmetrics"))) => ExportFormat::Openmetrics,
-            (None, _) => bail!("set --format, or an --output that is a directory or ends in .parquet, .csv or .om"),
+            (None, _) => {
+                bail!("set --format, such as table for a directory, or an --output that ends in .parquet, .csv or .om")
+            }
         })
     }
 }

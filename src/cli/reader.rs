@@ -23,6 +23,7 @@ use crate::model::matcher::all_match;
 use crate::model::{Labels, Matcher, TimeRange};
 use crate::query::evaluation::offline::TableSource;
 use crate::query::lookups::export::page::SeriesPage;
+use crate::query::lookups::export::places::Place;
 use crate::query::lookups::export::scan::{SeriesScan, WholeSeries};
 use crate::query::lookups::export::{NextSamples, Position, RollupPage};
 
@@ -151,6 +152,15 @@ impl Reader<'_> {
             Self::Table(..) => Ok(MetadataByFamily::default()),
         }
     }
+}
+
+/// Where a node has raw samples of the matching series.
+pub(super) fn places_of(
+    client: &RetryingClient<'_>,
+    matchers: &[Matcher],
+    range: TimeRange,
+) -> anyhow::Result<Vec<Place>> {
+    client.data(Method::GET, &format!("export/places?{}", form(matchers, range, None)))
 }
 
 pub(super) fn is_selected(selectors: &[Vec<Matcher>], labels: &Labels) -> bool {

@@ -45,7 +45,8 @@ pub(crate) const IGNORED: &[(Place, &str, &str)] = &[
     ),
     (
         File,
-        "storage.exemplars storage.tsdb.stale_series_compaction_threshold storage.tsdb.chunk_encoding",
+        "storage.exemplars storage.tsdb.stale_series_compaction_threshold storage.tsdb.chunk_encoding \
+         storage.tsdb.wal-compression storage.tsdb.min-block-duration storage.tsdb.max-block-duration",
         OTHER_ENGINE,
     ),
     (

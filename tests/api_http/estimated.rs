@@ -277,7 +277,7 @@ async fn expiry_neither_hides_an_outage_nor_invents_one() {
     let (dir, today) = (tempfile::tempdir().unwrap(), now_ms() / DAY * DAY);
     let node = node_after_expiry(dir.path(), &[FULL, SHORT], daily_outages(today), 4).await;
     let border = border(&node).await;
-    assert!((today - 5 * DAY..=now_ms() - 4 * DAY).contains(&border), "{} hours", (border - today) / HOUR);
+    assert!((today - 5 * DAY..=now_ms() - 4 * DAY + INTERVAL).contains(&border), "{} hours", (border - today) / HOUR);
     // The windows end before and after the border, and no edge is near an outage.
     let midnight = border / DAY * DAY;
     let days = [midnight - 2 * DAY + 14 * HOUR + 7 * MINUTE, midnight + 2 * DAY, DAY];

@@ -2,7 +2,8 @@
 //!
 //! *Flow:*
 //! 1. Import under the new labels what these lack of the old series: first the rollups, then each period of samples.
-//! 2. Read both again, and stop if anything is still missing.
+//! 2. Read both again, and stop if anything is still missing. Repeat that where the tenant has got more old samples
+//!    meanwhile.
 //! 3. Delete the old series.
 //!
 //! *Invariants:* it keeps no state, so a run that is interrupted anywhere can be repeated. The delete is the last step,
@@ -13,7 +14,7 @@
 mod pass;
 mod successor;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
@@ -29,16 +30,19 @@ use crate::cli::columns::printable;
 use crate::cli::loss::LossArgs;
 use crate::cli::progress::Progress;
 use crate::cli::query::time;
-use crate::cli::reader::Reader;
-use crate::cli::server::{RetryingClient, ServerArgs};
+use crate::cli::reader::{Reader, places_of};
+use crate::cli::server::{RetryingClient, ServerArgs, without_passwords};
 use crate::cli::units;
 use crate::env::{Clock, SystemClock, crash};
 use crate::ingest::import::RegistrationReply;
 use crate::ingest::limits::admit::EARLIEST_MS;
 use crate::model::time::{DAY_MS, LOOKBACK_MS};
-use crate::model::{Labels, Matcher, TimeRange, is_stale};
+use crate::model::{Labels, Matcher, TimeRange, TimeRanges, is_stale};
 use crate::promql::parse_selector;
 use pass::Findings;
+
+/// Flushes and compactions during a comparison make a rename repeat a part of it.
+const MAX_COMPARISONS: usize = 10;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -119,7 +123,7 @@ pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
     let renaming = Renaming { source, target, old, new, selector, range, naming, id, stays_in_tenant, period_ms };
     renaming.check_range(args.end.is_none())?;
     let (found, superseded, losses) = renaming.copy(args.yes)?;
-    if found.samples + found.missing + found.hours == 0 {
+    if found.samples + found.missing + found.hours + found.refused == 0 {
         println!("nothing to do: tenant {} has no samples of {}", from.tenant, printable(&args.selector));
         return Ok(());
     }
@@ -132,10 +136,18 @@ pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
     }
     add_metadata(target, &renaming.id, &renaming.old.metadata()?.renamed(&found.names))?;
     crash::point("rename-copied");
-    renaming.compare(&superseded)?;
-    println!("compared the old series with the new ones, and deleted them. For almost a day, this brings them back:");
-    for version in renaming.delete(args)? {
-        println!("  metrolith table restore --tenant {} --delete {version} --yes", from.tenant);
+    let earlier = renaming.deletes()?.iter().map(|delete| delete.version).max();
+    renaming.compare_until_settled(&superseded, found.samples)?;
+    let versions = renaming.delete(args, earlier)?;
+    println!(
+        "compared the old series with the new ones, and deleted them. For almost a day, an admin can bring them back:"
+    );
+    for version in versions {
+        println!(
+            "  metrolith table restore --url {} --tenant {} --delete {version} --yes",
+            without_passwords(&args.server.url),
+            from.tenant
+        );
     }
     Ok(())
 }
@@ -184,23 +196,30 @@ impl Renaming<'_> {
         })
     }
 
-    /// Runs a pass over each period, and then calls `each` with its start, its findings and its losses.
+    /// Runs a pass over each period of `range`, and then calls `each` with the start of the whole period, the findings
+    /// so far, and the samples that are superseded in it. `total` is the number of samples, if it is known.
     fn for_each_period(
         &self,
-        (verb, copies): (&str, bool),
+        (copies, range, total): (bool, TimeRange, Option<u64>),
         found: &mut Findings,
         mut each: impl FnMut(i64, &Findings, u64) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (mut progress, mut first_ms) = (Progress::new(), None);
-        self.old.for_each_period(self.selectors(), (self.range, self.period_ms), |period| {
-            let (first_ms, before) = (*first_ms.get_or_insert(period.start), found.superseded);
-            let done = (period.start - first_ms) as f64 / (self.range.end - first_ms + 1) as f64;
-            let mut show =
-                |n| progress.update(Some(done), || format!("{verb} {}, {n} samples", units::time(period.start)));
-            show(found.samples);
+        let (mut progress, verb) = (Progress::new(), if copies { "copying" } else { "comparing" });
+        self.old.for_each_period(self.selectors(), (range, self.period_ms), |period| {
+            let mut show = |samples: u64| {
+                let done = total.map(|total| samples as f64 / total.max(1) as f64);
+                progress
+                    .update(done, || format!("{verb} from {}, {samples} samples so far", units::time(period.start)));
+            };
+            let before = found.superseded;
             self.pass(copies, found, |pass| pass.samples(period, &mut show))?;
-            each(period.start, found, found.superseded - before)
+            each(self.period_of(period.start).start, found, found.superseded - before)
         })
+    }
+
+    fn period_of(&self, t: i64) -> TimeRange {
+        let start = t - t.rem_euclid(self.period_ms);
+        TimeRange::new(start, start + self.period_ms - 1)
     }
 
     /// Copies the rollups that the new series lack. Returns the number of their hours, and the losses.
@@ -216,41 +235,71 @@ impl Renaming<'_> {
         let (mut found, mut superseded) = (Findings::default(), BTreeMap::new());
         // Rollups come first: raw samples can join a stored hour, but a rollup cannot join stored samples.
         let (_, mut losses) = self.copy_rollups(copies, &mut found)?;
-        self.for_each_period((if copies { "copying" } else { "reading" }, copies), &mut found, |start, _, count| {
+        self.for_each_period((copies, self.range, None), &mut found, |start, _, count| {
             superseded.insert(start, count);
             Ok(())
         })?;
-        let refused = format!("{} samples are older than the retention of the new series", found.refused);
+        let refused =
+            format!("{} samples or hourly rollups are older than the retention of the new series", found.refused);
         losses.extend((found.refused > 0).then_some(refused));
+        // A rollout overlaps for a small part of a history. More than that looks like a mistake in the rules.
+        let replaced = "most old samples would be left out, because the new series exist already with other values";
+        losses.extend((found.superseded > found.samples / 2).then(|| replaced.to_owned()));
         Ok((found, superseded, losses))
     }
 
+    /// Compares until the old series have not changed during a comparison, so that the delete takes nothing unseen.
+    fn compare_until_settled(&self, superseded: &BTreeMap<i64, u64>, total: u64) -> anyhow::Result<()> {
+        let places = || places_of(self.source, &self.selector, self.range).map(BTreeSet::from_iter);
+        let (mut known, mut times, mut total) = (places()?, TimeRanges::from_iter([self.range]), Some(total));
+        for _ in 0..MAX_COMPARISONS {
+            self.compare(&times, superseded, total.take())?;
+            crash::point("rename-compared");
+            let current = places()?;
+            let new = current
+                .difference(&known)
+                .map(|it| TimeRange::new(self.period_of(it.start).start, self.period_of(it.end).end));
+            times = new.filter_map(|periods| periods.intersection(self.range)).collect();
+            if times.iter().next().is_none() {
+                return Ok(());
+            }
+            known = current;
+        }
+        bail!("the old series keep changing, so nothing is deleted: stop their senders, and run this again")
+    }
+
     /// A copy that differs from its original looks like a successor, so it would supersede more than before.
-    fn compare(&self, superseded: &BTreeMap<i64, u64>) -> anyhow::Result<()> {
+    fn compare(&self, times: &TimeRanges, superseded: &BTreeMap<i64, u64>, total: Option<u64>) -> anyhow::Result<()> {
         let remedy = "as happens if samples arrive or expire meanwhile. Nothing is deleted: run this again";
-        self.for_each_period(("comparing", false), &mut Findings::default(), |start, found, count| {
-            let differing = found.missing + count.saturating_sub(superseded.get(&start).copied().unwrap_or(0));
-            ensure!(differing == 0, "the new series lack {differing} samples after {}, {remedy}", units::time(start));
-            Ok(())
-        })?;
+        for range in times.iter() {
+            self.for_each_period((false, range, total), &mut Findings::default(), |start, found, count| {
+                let differing = found.missing + count.saturating_sub(superseded.get(&start).copied().unwrap_or(0));
+                ensure!(
+                    differing == 0,
+                    "the new series lack {differing} samples after {}, {remedy}",
+                    units::time(start)
+                );
+                Ok(())
+            })?;
+        }
         // Last, so that an hour that expires meanwhile is not missed.
         let (hours, _) = self.copy_rollups(true, &mut Findings::default())?;
         ensure!(hours == 0, "the new series lacked {hours} hourly rollups, {remedy}");
         Ok(())
     }
 
-    /// Returns the version of the delete, or several if its request had to be repeated.
-    fn delete(&self, args: &Args) -> anyhow::Result<Vec<u64>> {
-        let list = || self.source.data::<Vec<ListedDelete>>(Method::GET, "admin/tsdb/deletes");
-        let newest = list()?.iter().map(|delete| delete.version).max();
+    fn deletes(&self) -> anyhow::Result<Vec<ListedDelete>> {
+        self.source.data(Method::GET, "admin/tsdb/deletes")
+    }
+
+    /// Returns the versions after `earlier` that have deleted the selector. A repeated request or another run adds one.
+    fn delete(&self, args: &Args, earlier: Option<u64>) -> anyhow::Result<Vec<u64>> {
         let start = args.start.as_ref().map(|_| ("start", time::seconds(self.range.start)));
         let pairs =
             [("match[]", args.selector.clone()), ("end", time::seconds(self.range.end))].into_iter().chain(start);
         self.source
             .post_form("admin/tsdb/delete_series", Serializer::new(String::new()).extend_pairs(pairs).finish())?;
-        // A delete that has finished already is listed without its selectors.
-        let is_own =
-            |it: &ListedDelete| Some(it.version) > newest && it.selectors.iter().all(|text| *text == args.selector);
-        Ok(list()?.into_iter().filter(is_own).map(|delete| delete.version).collect())
+        let is_own = |it: &ListedDelete| Some(it.version) > earlier && it.selectors == [args.selector.as_str()];
+        Ok(self.deletes()?.into_iter().filter(is_own).map(|delete| delete.version).collect())
     }
 }

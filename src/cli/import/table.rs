@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::rc::Rc;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use tokio::runtime::Runtime;
 
 use super::Args;
@@ -58,7 +58,9 @@ pub(super) fn sources<'a>(
     runtime: &'a Runtime,
 ) -> anyhow::Result<Vec<Box<dyn ImportSource + 'a>>> {
     let name = path.display().to_string();
-    let tables = BucketTables::new(&name)?;
+    let tables = BucketTables::new(
+        url::Url::from_directory_path(std::path::absolute(path)?).map_err(|()| anyhow!("not a path"))?.as_str(),
+    )?;
     let [dir] = &runtime.wait_for(tables.all())?[..] else {
         bail!("it has the tables of several tenants: export one of them with `metrolith export --bucket`");
     };
@@ -66,6 +68,7 @@ pub(super) fn sources<'a>(
     let Some(version) = snapshot.version() else {
         bail!("its table has no log, so the export did not finish: export again")
     };
+    ensure!(!snapshot.blocks().is_empty(), "its table is empty: the export has selected no samples");
     let source = TableSource::new(runtime.wait_for(tables.cached_store())?, snapshot.clone(), Resolution::Raw);
     let metadata = read_metadata(&path.join(METADATA_FILE)).context(METADATA_FILE)?;
     let (id, naming) = (format!("{} {version}", snapshot.table_id()), args.naming());

@@ -51,6 +51,12 @@ struct Tsdb {
     out_of_order_time_window: Duration,
     #[serde(rename = "stale_series_compaction_threshold")]
     _stale_series_compaction_threshold: IgnoredAny,
+    #[serde(rename = "wal-compression")]
+    _wal_compression: IgnoredAny,
+    #[serde(rename = "min-block-duration")]
+    _min_block_duration: IgnoredAny,
+    #[serde(rename = "max-block-duration")]
+    _max_block_duration: IgnoredAny,
     #[serde(rename = "chunk_encoding")]
     _chunk_encoding: IgnoredAny,
 }

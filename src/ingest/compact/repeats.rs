@@ -84,15 +84,17 @@ pub fn rivals(
     pairs
 }
 
+/// Blocks of up to `merged_ms` are merged whenever their period changes and then stays quiet.
+fn is_unmerged(block: &Block, merged_ms: i64, now: i64) -> bool {
+    let awaits_merge = block.tags.epoch.is_some() || period_length(block) < merged_ms;
+    period_length(block) > merged_ms || (awaits_merge && block.written_ms() < now - MAX_MERGE_WAIT_MS)
+}
+
 impl Compactor {
     fn pairs(&self, table: &TableSnapshot) -> Vec<Pair> {
         let merged_ms = self.config.limits_of(table.tenant()).longest_block_ms().clamp(WINDOW_MS, DAY_MS);
-        let overdue_ms = self.clock.now_ms() - MAX_MERGE_WAIT_MS;
-        let is_unmerged = |block: &Block| {
-            let awaits_merge = block.tags.epoch.is_some() || period_length(block) < merged_ms;
-            period_length(block) > merged_ms || (awaits_merge && block.written_ms() < overdue_ms)
-        };
-        rivals(table, &|block| !self.is_quarantined(block), &is_unmerged)
+        let now = self.clock.now_ms();
+        rivals(table, &|block| !self.is_quarantined(block), &|block| is_unmerged(block, merged_ms, now))
     }
 
     /// The pairs that are due for a comparison. Forgets those that have left the table.
@@ -194,7 +196,16 @@ async fn fetch(input: &InputBlock, rows: &[SeriesRow], range: TimeRange) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compact::tests::{block, floats, labels};
+    use crate::compact::tests::{block, compacted_days, floats, flushed_file, labels, table};
+
+    #[test]
+    fn a_late_block_is_compared_with_its_day_once_their_merge_is_overdue() {
+        let table = table(&[compacted_days(0, 0, 1, 1), compacted_days(1, 1, 2, 1), flushed_file(WINDOW_MS, 1, 50)]);
+        let pairs = |now| rivals(&table, &|_| true, &|block| is_unmerged(block, DAY_MS, now));
+        assert!(pairs(MAX_MERGE_WAIT_MS).is_empty());
+        let found = pairs(MAX_MERGE_WAIT_MS + 51);
+        assert_eq!(Vec::from_iter(found.iter().map(|pair| pair.each_ref().map(is_ingested))), [[false, true]]);
+    }
 
     #[tokio::test]
     async fn only_the_same_series_at_the_same_time_is_a_repeat() {

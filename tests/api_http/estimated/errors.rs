@@ -19,7 +19,7 @@ const CALLS: [(&str, f64); 28] = [
     ("mad_over_time(X)", f64::INFINITY),
     ("stddev_over_time(X)", 5.0),
     ("stdvar_over_time(X)", 10.0),
-    ("predict_linear(X, 86400)", 10.0),
+    ("predict_linear(X, 86400)", 5.0),
     ("deriv(X)", 30.0),
     ("double_exponential_smoothing(X, 0.1, 0.1)", f64::INFINITY),
     ("first_over_time(X)", f64::INFINITY),

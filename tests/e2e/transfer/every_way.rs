@@ -183,10 +183,10 @@ async fn a_history_is_the_same_by_every_way() {
         assert_eq!(history.by_promql(tenant, "new_").await, expected, "{tenant} after a rename");
         assert_eq!(history.by_promql(tenant, "").await.0, json!({"samples": [], "hours": []}));
         let undo = Vec::from_iter(report.lines().last().unwrap().split_whitespace().skip(1));
-        metrolith(&[&undo[..], &["--url", &node.api.url]].concat());
+        metrolith(&undo);
         assert_eq!(history.by_promql(tenant, "").await, expected, "{tenant} after the undo");
 
-        history.run(tenant, &["rename", "--to-tenant", "away", r#"{__name__=~"new_.+"}"#, "--yes"]);
+        history.run(tenant, &["rename", "--to-tenant", &format!("away{seed}"), r#"{__name__=~"new_.+"}"#, "--yes"]);
         history.write().await;
         history.import(&file, false);
         node.api.flush().await;

@@ -1,6 +1,7 @@
 //! A table and a rename keep all that a node stores of a series, and other formats count what they lose.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use metrolith::proto::prometheus::histogram::{Count, ZeroCount};
 use metrolith::proto::prometheus::{
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 use super::{DAY, HOUR, MINUTE, import, metrolith, origin, run, start, text};
 use crate::support::http::Api;
 use crate::support::writer::{Row, encode, send};
-use crate::support::{now_ms, root};
+use crate::support::{now_ms, root, until};
 
 fn stderr_of_failure(args: &[&str]) -> String {
     let output = run(args);
@@ -132,6 +133,7 @@ async fn a_rename_that_would_lose_samples_deletes_nothing() {
         row("old", "a", now - DAY..now - HOUR),
         row("old", "b", now - DAY..now - HOUR),
         row("live", "a", now - HOUR..now),
+        row("old", "other", now - DAY + 1..now - HOUR),
     ];
     assert_eq!(send(&node.api, encode(&rows)).await.unwrap().0, 204);
     for (selector, rule, reason) in [
@@ -139,6 +141,7 @@ async fn a_rename_that_would_lose_samples_deletes_nothing() {
         ("old", "{source_labels: [none], regex: x, target_label: env}", "the rules do not change"),
         ("old", "{source_labels: [pod], regex: a, action: drop}", "the rules drop"),
         (r#"old{pod!="x"}"#, "{target_label: pod, replacement: x}", "both become"),
+        (r#"old{pod="a"}"#, "{target_label: pod, replacement: other}", "most old samples would be left out"),
         ("live", "{target_label: __name__, replacement: new}", "still being written"),
     ] {
         std::fs::write(&rules, format!("[{rule}]")).unwrap();
@@ -147,7 +150,35 @@ async fn a_rename_that_would_lose_samples_deletes_nothing() {
         assert!(errors.contains(reason), "{errors}");
     }
     let left = node.api.instant(r#"count(last_over_time({pod=~".+"}[2d]))"#, now).await.unwrap();
-    assert_eq!(left[0]["value"][1], "3");
+    assert_eq!(left[0]["value"][1], "4");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rename_in_steps_loses_neither_its_seam_nor_a_late_sample() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), origin());
+    let (node, rules) = (start(dir.path()).await, root().join("examples/rename-a-metric/rename.yml"));
+    let write = async |pod, times| assert_eq!(send(&node.api, encode(&[row("old", pod, times)])).await.unwrap().0, 204);
+    write("a", t..t + HOUR).await;
+    let rename = ["rename", "--url", &node.api.url, "--relabel", text(&rules), "old", "--yes"];
+    metrolith(&[&rename[..], &["--end", &(t / 1000 + 1800).to_string()]].concat());
+    let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
+    let mut paused = command
+        .args(rename)
+        .env("METROLITH_CRASH_AT", "rename-compared:stop")
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let stat = format!("/proc/{}/stat", paused.id());
+    until("the pause", Duration::from_secs(60), async || std::fs::read_to_string(&stat).unwrap().find(") T ")).await;
+    write("b", t - DAY..t - DAY + 1).await;
+    assert!(Command::new("kill").args(["-CONT", &paused.id().to_string()]).status().unwrap().success());
+    assert!(std::io::read_to_string(paused.stderr.take().unwrap()).unwrap().contains("Nothing is deleted"));
+    assert_eq!(paused.wait().unwrap().code(), Some(1));
+    metrolith(&rename);
+    let found = node.api.instant("sum(count_over_time(http_server_requests_total[2d]))", t + HOUR).await.unwrap();
+    assert_eq!(found[0]["value"][1], "61");
     node.stop().await;
 }
 

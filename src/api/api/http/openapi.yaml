@@ -548,6 +548,17 @@ paths:
       - {$ref: '#/components/parameters/start'}
       - {$ref: '#/components/parameters/end'}
       responses: *object_replies
+  /api/v1/export/places:
+    get:
+      tags: [status]
+      operationId: export_places
+      summary: 'The blocks and unflushed days with raw samples of a selector. A new sample adds or changes an entry whose `start` and `end` include it'
+      parameters:
+      - *p_tenant
+      - {name: 'match[]', in: query, required: true, description: One selector, schema: {type: string}}
+      - {$ref: '#/components/parameters/start'}
+      - {$ref: '#/components/parameters/end'}
+      responses: *list_replies
   /api/v1/export/series:
     post:
       tags: [status]

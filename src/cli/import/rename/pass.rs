@@ -13,6 +13,7 @@ use reqwest::Method;
 use super::Renaming;
 use super::successor::{MARGIN_MS, compare};
 use crate::block::RollupSeries;
+use crate::block::rollup_line::with_hours;
 use crate::cli::import::blocks::{BlockUploader, ImportCounts};
 use crate::cli::import::retention::Retention;
 use crate::ingest::import::NewNames;
@@ -33,7 +34,7 @@ pub(super) struct Findings {
     /// Samples and exemplars that the new series lack.
     pub missing: u64,
     pub superseded: u64,
-    /// Samples that the retention of the old series keeps, and that of the new ones does not.
+    /// Samples and hours that the retention of the old series keeps, and that of the new ones does not.
     pub refused: u64,
     /// The hours of which only rollups are left.
     pub hours: u64,
@@ -109,14 +110,18 @@ impl<'a> Pass<'a> {
     /// Copies the hours of which only rollups are left. The node tells which of them the new series have.
     pub(super) fn rollups(&mut self, show: &mut dyn FnMut(i64)) -> anyhow::Result<()> {
         let Renaming { old, selector, range, .. } = self.renaming;
+        let [_, retention] = self.renaming.retentions()?;
         old.for_each_rollups(std::slice::from_ref(selector), *range, |page| {
             show(page.from_ms);
             for line in page.lines {
                 let series = line.into_series().map_err(|reason| anyhow!("a rollup is invalid: {reason}"))?;
                 let labels = self.renaming.labels_for(&series.labels)?;
                 self.found.names.add(series.labels.metric(), labels.metric());
+                let (kept, all) = (retention.times_of(&labels), series.hours.len());
+                let series = with_hours(&series, |hour| kept.contains(hour.last_t));
                 self.found.hours += series.hours.len() as u64;
-                if self.copies {
+                self.found.refused += (all - series.hours.len()) as u64;
+                if self.copies && !series.hours.is_empty() {
                     self.uploader()?.push_rollup(&RollupSeries { labels, ..series })?;
                 }
             }
@@ -127,10 +132,11 @@ impl<'a> Pass<'a> {
 
     /// `show` gets the number of samples so far.
     pub(super) fn samples(&mut self, period: TimeRange, show: &mut dyn FnMut(u64)) -> anyhow::Result<()> {
-        let (retentions, read) = (self.renaming.retentions()?, TimeRange::new(period.start - MARGIN_MS, period.end));
+        let (retentions, read) =
+            (self.renaming.retentions()?, TimeRange::new(period.start - MARGIN_MS, period.end + MARGIN_MS));
         let (mut batch, mut bytes) = (Vec::new(), 0);
         self.renaming.old.for_each_series(&self.renaming.selector, read, &mut |series| {
-            let is_in_period = series.samples.timestamps.last() >= Some(&period.start)
+            let is_in_period = series.samples.timestamps.iter().any(|t| period.contains(*t))
                 || series.exemplars.iter().any(|exemplar| period.contains(exemplar.t));
             if is_in_period {
                 bytes += series.bytes();
@@ -139,8 +145,8 @@ impl<'a> Pass<'a> {
             if batch.len() == BATCH_SERIES || bytes >= BATCH_BYTES {
                 bytes = 0;
                 self.batch(std::mem::take(&mut batch), (period, read), &retentions)?;
-                show(self.found.samples);
             }
+            show(self.found.samples);
             Ok(())
         })?;
         self.batch(batch, (period, read), &retentions)?;

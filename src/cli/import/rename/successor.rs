@@ -1,7 +1,8 @@
 //! Compares an old series with the one that has its new labels.
 //!
 //! *Terms:* the *successor* is what the new series has besides copies of the old one's samples. An old sample is
-//! *superseded* if the successor is current at its time.
+//! *superseded* if the successor has a sample at its time, or two close ones around it. One is not enough: it may be the
+//! last copy of an earlier rename, whose original is gone.
 //!
 //! *Invariants:* copying the missing samples changes neither the successor nor what it supersedes, so a rename can be
 //! repeated from any point.
@@ -11,7 +12,7 @@
 use crate::model::time::{HOUR_MS, LOOKBACK_MS};
 use crate::model::{Columns, Histogram, ResetHint, TimeRange, is_stale};
 
-/// How much of both series before a period tells whether the successor is current at its start.
+/// How much of both series around a period tells whether the successor is current at its ends.
 pub(super) const MARGIN_MS: i64 = HOUR_MS;
 
 #[derive(Debug, Default, PartialEq)]
@@ -23,21 +24,24 @@ pub(super) struct Comparison {
 
 /// Judges the samples of `old` in `period`.
 pub(super) fn compare(old: &Columns, new: &Columns, period: TimeRange) -> Comparison {
-    let (mut found, mut next, mut successor) = (Comparison::default(), 0, None);
-    for (at, &t) in old.timestamps.iter().enumerate() {
-        let mut is_copied = false;
-        while let Some(&own) = new.timestamps.get(next).filter(|own| **own <= t) {
-            is_copied = own == t && is_same((old, at), (new, next));
-            if !is_copied {
-                successor = Some((own, is_stale(new.values[next])));
-            }
-            next += 1;
+    let (mut is_copied, mut successor, mut at) = (vec![false; old.len()], Vec::new(), 0);
+    for (row, &t) in new.timestamps.iter().enumerate() {
+        at += old.timestamps[at..].iter().take_while(|own| **own < t).count();
+        if old.timestamps.get(at) == Some(&t) && is_same((old, at), (new, row)) {
+            is_copied[at] = true;
+        } else {
+            successor.push((t, is_stale(new.values[row])));
         }
-        if is_copied || !period.contains(t) {
-            continue;
-        }
-        let is_current = |(own, has_ended): (i64, bool)| own == t || (!has_ended && t - own <= reach(old, at));
-        match successor.is_some_and(is_current) {
+    }
+    let mut found = Comparison::default();
+    for (at, &t) in old.timestamps.iter().enumerate().filter(|(at, t)| !is_copied[*at] && period.contains(**t)) {
+        let (before, after) = successor.split_at(successor.partition_point(|(own, _)| *own < t));
+        let is_superseded = match (before.last(), after.first()) {
+            (_, Some((next, _))) if *next == t => true,
+            (Some((previous, has_ended)), Some((next, _))) => !has_ended && next - previous <= longest_gap(old, at),
+            _ => false,
+        };
+        match is_superseded {
             true => found.superseded += 1,
             false => found.missing.push(t),
         }
@@ -45,10 +49,11 @@ pub(super) fn compare(old: &Columns, new: &Columns, period: TimeRange) -> Compar
     found
 }
 
-/// For how long a sample of the successor stands for the series: a query's lookback, or the interval if that is longer.
-fn reach(old: &Columns, at: usize) -> i64 {
+/// How far apart two samples of a successor may be: a query's lookback, or one and a half intervals if that is longer.
+fn longest_gap(old: &Columns, at: usize) -> i64 {
     let neighbours = &old.timestamps[at.saturating_sub(1)..old.len().min(at + 2)];
-    neighbours.windows(2).map(|pair| pair[1] - pair[0]).min().unwrap_or(0).clamp(LOOKBACK_MS, MARGIN_MS)
+    let interval = neighbours.windows(2).map(|pair| pair[1] - pair[0]).min().unwrap_or(0);
+    (interval.min(MARGIN_MS) * 3 / 2).max(LOOKBACK_MS)
 }
 
 fn is_same((a, i): (&Columns, usize), (b, j): (&Columns, usize)) -> bool {
@@ -81,11 +86,12 @@ mod tests {
         let (dense, hourly) = ([0, 2, 4, 6, 8, 10, 12], [0, 60, 120, 180]);
         for (case, old, new, missing) in [
             ("no successor", &dense[..], vec![], &dense[..]),
-            ("a successor", &dense, vec![(5, 9.0), (8, 9.0), (11, 9.0)], &[0, 2, 4]),
+            ("a successor", &dense, vec![(5, 9.0), (8, 9.0), (13, 9.0)], &[0, 2, 4]),
             ("a rollback", &dense, vec![(3, 9.0), (5, stale_nan())], &[0, 2, 6, 8, 10, 12]),
-            ("a rollback without a marker", &dense, vec![(3, 9.0)], &[0, 2, 10, 12]),
+            ("a rollback without a marker", &dense, vec![(3, 9.0), (5, 9.0)], &[0, 2, 6, 8, 10, 12]),
+            ("the rest of an earlier rename", &dense, vec![(-4, 1.0), (-2, 1.0)], &dense),
             ("both names in one scrape", &dense, vec![(10, 1.0), (12, 1.0)], &[0, 2, 4, 6, 8]),
-            ("rare samples", &hourly, vec![(90, 9.0), (150, 9.0)], &[0, 60]),
+            ("rare samples", &hourly, vec![(90, 9.0), (151, 9.0)], &[0, 60, 180]),
         ] {
             let (old, mut new) = (series(old.iter().map(|minute| (*minute, 1.0))), series(new));
             let found = compare(&old, &new, TimeRange::all());

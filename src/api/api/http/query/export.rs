@@ -34,6 +34,20 @@ pub(super) async fn next(
     Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
 }
 
+/// `GET /api/v1/export/places`.
+pub(super) async fn places(
+    State(app): State<App>,
+    AsReader(reader): AsReader,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let (job, matchers, range) = parse(tenant, &params)?;
+    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+        async move { querier.places(&active.job.tenant, (&matchers, range), &active.budget).await }.boxed()
+    });
+    Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
+}
+
 /// `POST /api/v1/export/series`.
 pub(super) async fn series(
     State(app): State<App>,

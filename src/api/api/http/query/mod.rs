@@ -41,6 +41,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/parse_query", get(boxed(evaluate::parse)).post(boxed(evaluate::parse)))
         .route("/export/next", get(boxed(export::next)))
         .route("/export/series", post(boxed(export::series)))
+        .route("/export/places", get(boxed(export::places)))
         .route("/export/rollups", get(boxed(export::rollups)))
         .route("/search/metric_names", get(boxed(search::metric_names)).post(boxed(search::metric_names)))
         .route("/search/label_names", get(boxed(search::label_names)).post(boxed(search::label_names)))

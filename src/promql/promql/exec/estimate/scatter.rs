@@ -1,7 +1,7 @@
 //! Deals the distribution of an hour to the expired samples of a gap.
 //!
 //! *Invariants:* a gap that has all expired samples of its hour gets each level as often as the hour's spread says. Any
-//! run of its samples gets about the same shares, unless the series only rises.
+//! run of its samples gets about the same shares, unless the hour goes from one extreme to the other.
 //!
 //! *Not here:* the levels (`model::spread`), which functions use them (`shape`).
 
@@ -17,8 +17,8 @@ pub(super) struct Scatter {
     up_to: [u32; STEPS + 1],
     min: f64,
     max: f64,
-    /// Whether the values come in ascending order.
-    rises: bool,
+    /// Whether the values come in ascending or in descending order, if in any.
+    rises: Option<bool>,
     /// From the rank of one sample to that of the next.
     stride: i64,
 }
@@ -44,7 +44,9 @@ impl Scatter {
         for level in 1..=STEPS {
             up_to[level] = up_to[level].saturating_add(up_to[level - 1]);
         }
-        let scatter = Self { up_to, min: hour.min, max: hour.max, rises: hour.never_falls(), stride: 1 };
+        let falls = hour.first == hour.max && hour.last == hour.min;
+        let rises = (hour.never_falls() || falls).then_some(!falls);
+        let scatter = Self { up_to, min: hour.min, max: hour.max, rises, stride: 1 };
         (hour.has_levels() && up_to[STEPS] > 0).then_some(scatter)
     }
 
@@ -58,7 +60,7 @@ impl Scatter {
 
     /// For a gap of `count` samples.
     pub(super) fn over(self, count: i64) -> Self {
-        let near = if self.rises { 1 } else { (count as f64 * GOLDEN_RATIO) as i64 };
+        let near = if self.rises.is_some() { 1 } else { (count as f64 * GOLDEN_RATIO) as i64 };
         // Without a common divisor, the strides reach every rank once.
         let stride = (near.max(1)..count).find(|stride| greatest_common_divisor(*stride, count) == 1);
         Self { stride: stride.unwrap_or(1), ..self }
@@ -67,6 +69,7 @@ impl Scatter {
     /// The value of the sample `number`, from 1 to `count`.
     pub(super) fn value(&self, number: i64, count: i64) -> f64 {
         let rank = (number - 1) * self.stride % count;
+        let rank = if self.rises == Some(false) { count - 1 - rank } else { rank };
         let weight = (2 * rank + 1) * i64::from(self.up_to[STEPS]) / (2 * count);
         self.level(self.up_to.partition_point(|up_to| i64::from(*up_to) <= weight))
     }

@@ -83,7 +83,9 @@ pub(super) fn fill(leaf: &EstimatedLeaf, hour: &Summary, samples: &Columns, out:
                 line.counter(lost.filter(|_| is_main).unwrap_or(0.0))
             }
             // A shorter window would take the step from the mean to a known sample for a trend.
-            (Some(F::Deriv | F::PredictLinear), _) if leaf.length() > HOUR_MS && mean.is_finite() => line.tilted(hour, mean),
+            (Some(F::Deriv | F::PredictLinear), _) if leaf.length() >= HOUR_MS && mean.is_finite() => {
+                line.tilted(hour, mean)
+            }
             (Some(F::Delta | F::Idelta | F::Deriv | F::PredictLinear), _) => line.straight(),
             (Some(F::MinOverTime), _) => line.flat(hour.min),
             (Some(F::MaxOverTime), Some(unit_ms)) => line.latest_time(hour.max, unit_ms),
