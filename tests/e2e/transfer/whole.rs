@@ -172,13 +172,27 @@ async fn a_rename_in_steps_loses_neither_its_seam_nor_a_late_sample() {
         .unwrap();
     let stat = format!("/proc/{}/stat", paused.id());
     until("the pause", Duration::from_secs(60), async || std::fs::read_to_string(&stat).unwrap().find(") T ")).await;
-    write("b", t - DAY..t - DAY + 1).await;
+    write("b", t - MINUTE..t).await;
     assert!(Command::new("kill").args(["-CONT", &paused.id().to_string()]).status().unwrap().success());
     assert!(std::io::read_to_string(paused.stderr.take().unwrap()).unwrap().contains("Nothing is deleted"));
     assert_eq!(paused.wait().unwrap().code(), Some(1));
     metrolith(&rename);
     let found = node.api.instant("sum(count_over_time(http_server_requests_total[2d]))", t + HOUR).await.unwrap();
     assert_eq!(found[0]["value"][1], "61");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_sample_in_its_range_makes_a_rename_compare_again() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms() - HOUR);
+    let node = start(dir.path()).await;
+    let places_after = async |times| {
+        assert_eq!(send(&node.api, encode(&[row("m", "a", times)])).await.unwrap().0, 204);
+        node.api.get(&format!("/api/v1/export/places?match[]=m&end={}", t / 1000 + 300)).await.unwrap()
+    };
+    let before = places_after(t..t + 9 * MINUTE).await;
+    assert_eq!(places_after(t + 9 * MINUTE..t + 12 * MINUTE).await, before);
+    assert_ne!(places_after(t + 1..t + 2).await, before);
     node.stop().await;
 }
 

@@ -1,6 +1,6 @@
 //! Tells where the raw samples of a selector are, without reading them. A rename sees from it whether more have come.
 //!
-//! *Invariants:* a new sample gives a new place that includes its time. So do flushes and compactions.
+//! *Invariants:* a new sample in the range gives a new place that includes its time. So do flushes and compactions.
 //!
 //! *Not here:* reading the samples (`page`).
 
@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
+use super::scan::Encoded;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader, HeadSeries};
 use crate::model::time::DAY_MS;
@@ -47,7 +48,11 @@ impl Querier {
         for head in heads {
             for series in head.found? {
                 let Some(TimeRange { start, end }) = series.bounds().intersection(range) else { continue };
-                *unflushed.entry((start.div_euclid(DAY_MS), end.div_euclid(DAY_MS))).or_default() += series.samples();
+                // The chunks of a series that goes on also have samples after the range.
+                let is_within = series.bounds() == TimeRange::new(start, end);
+                let samples =
+                    if is_within { series.samples() } else { Encoded::Head(series.into_cursor()).decode()?.len() };
+                *unflushed.entry((start.div_euclid(DAY_MS), end.div_euclid(DAY_MS))).or_default() += samples;
             }
         }
         let of_blocks = Vec::from_iter(blocks.raw.iter().map(|block| async move {

@@ -161,7 +161,7 @@ impl SeriesScan {
 }
 
 impl Encoded {
-    fn decode(self) -> Result<Columns, Error> {
+    pub(super) fn decode(self) -> Result<Columns, Error> {
         match self {
             Self::Block(packed) => packed.samples().map_err(storage_error),
             Self::Head(mut cursor) => {
