@@ -1,7 +1,8 @@
 //! Checks the shard entry decoder with arbitrary bytes.
 
 use metrolith::ingest::shard::entry::Command;
-use metrolith::ingest::shard::{apply_arbitrary_split, apply_arbitrary_totals, apply_arbitrary_update, decode_release};
+use metrolith::ingest::shard::release::decode_release;
+use metrolith::ingest::shard::{apply_arbitrary_split, apply_arbitrary_totals, apply_arbitrary_update};
 use metrolith::testkit::{apply_arbitrary_metadata, decode_arbitrary_saved};
 
 /// Checks that decoding never panics and yields no more rows than bytes. Returns whether the entry decoded.

@@ -15,7 +15,7 @@ pub mod pace;
 pub mod propose;
 pub(crate) mod queue;
 pub mod registry;
-mod release;
+pub mod release;
 pub mod reply;
 mod row_kind;
 pub(crate) mod split;
@@ -23,10 +23,7 @@ mod tally;
 pub(crate) mod totals;
 
 #[cfg(any(test, feature = "testkit"))]
-pub use {
-    outbox::apply_arbitrary_update, release::decode_release, split::apply_arbitrary_split,
-    totals::apply_arbitrary_totals,
-};
+pub use {outbox::apply_arbitrary_update, split::apply_arbitrary_split, totals::apply_arbitrary_totals};
 
 #[doc(hidden)]
 pub use crate::ingest::compat::in_shard::*;

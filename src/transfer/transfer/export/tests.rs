@@ -153,7 +153,7 @@ fn text_formats_count_what_they_leave_out() {
         [(Format::Csv, "samples outside the years 0 to 9999"), (Format::OpenMetrics, "samples too far from 1970")]
     {
         let (_, summary) = export(format, &[mixed(), far.clone()]);
-        let starts = ("start timestamps of exported samples", 1);
+        let starts = ("start timestamps", 1);
         assert_eq!(left_out(&summary), [("native histogram samples", 2), (times, 2), ("stale markers", 2), starts]);
         assert_eq!(summary.samples, 1);
     }
@@ -325,7 +325,7 @@ fn a_tsdb_block_has_complete_postings_and_meta() {
     assert_eq!(serde_json::from_slice::<Value>(&files[1]).unwrap(), meta);
     assert_eq!((summary.samples, summary.bytes), (5, files.concat().len() as u64));
     let custom = ("native histogram samples with custom buckets", 1);
-    assert_eq!(left_out(&summary), [custom, ("start timestamps of exported samples", 1)]);
+    assert_eq!(left_out(&summary), [custom, ("start timestamps", 1)]);
 }
 
 #[test]
