@@ -63,7 +63,8 @@ pub fn build_as(
     window: ClosedWindow,
     modified_ms: i64,
 ) -> Result<Vec<FlushBlock>, IngestError> {
-    let flush = Flush { version, deletes, name, shard, epoch, window, modified_ms, state: Arc::default() };
+    let windows = vec![(window.start, window.generation)];
+    let flush = Flush { version, deletes, name, shard, epoch, window, windows, modified_ms, state: Arc::default() };
     snapshot.tenants.into_iter().map(|part| flush.of_window(part)).collect()
 }
 
@@ -77,6 +78,8 @@ pub(super) struct Flush {
     pub epoch: Epoch,
     /// The first of the flush.
     pub window: ClosedWindow,
+    /// The start and generation of all its windows.
+    pub windows: Vec<(i64, u32)>,
     pub modified_ms: i64,
     /// Meta as it was after the window was closed.
     pub state: Arc<State>,
@@ -135,12 +138,13 @@ impl Flush {
             };
             let options = span_ms.into_iter().fold(WriterOptions::flush(name), WriterOptions::spanning);
             let block = encode_block(options.for_tenant(&flushed.tenant), self.version, &series, exemplars)?;
+            let first_window = self.windows.iter().find(|(other, _)| *other == start);
             let tags = BlockTags {
                 range: TimeRange::new(block.min_ts, block.max_ts),
                 shard: Some(shard),
                 epoch: Some(epoch),
                 window_start: start,
-                generation: window.generation,
+                generation: first_window.map_or(window.generation, |(_, generation)| *generation),
                 sequence: window.sequence,
                 splits: self.state.splits_of(epoch, &flushed.tenant).len() as u32,
                 samples: block.samples,

@@ -129,7 +129,6 @@ pub struct Flusher {
     pub pass: Mutex<LastCloseTimes>,
     /// Triggers a pass before the next scheduled one.
     pub trigger: Notify,
-    #[doc(hidden)]
     pub config: LiveConfig,
 }
 
@@ -301,7 +300,6 @@ impl Flusher {
     }
 
     /// The newest version of blocks that all nodes read.
-    #[doc(hidden)]
     pub fn block_version(&self) -> Version {
         protocol::block_version(self.views.current().protocol_level())
     }
@@ -322,17 +320,18 @@ impl Flusher {
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, window.sequence);
         let (state, is_history) = (Arc::clone(&shard.state), windows.len() > 1);
         let windows = Vec::from_iter(windows.iter().map(|window| (window.start, window.generation)));
+        let copied = windows.clone();
         let copy = work::offload(async move {
             let mut locked = LockedShard(state.lock_read());
             // Readers of the block apply the deletes that arrive during the copy.
             let deletes = locked.0.ledger.deletes.clone();
-            (Head::copy_windows(&mut locked, &windows), deletes)
+            (Head::copy_windows(&mut locked, &copied), deletes)
         });
         let (snapshot, deletes) = copy.await.map_err(|_| IngestError::Stopping)?;
         self.check_tables(snapshot.tenants.iter().map(|part| part.tenant.clone()).collect()).await?;
         let (version, config, modified_ms) = (self.block_version(), self.config.clone(), upload_start_ms);
         let (epoch, state) = (shard.epoch, self.views.current());
-        let flush = Flush { version, deletes, name, shard: shard.id, epoch, window, modified_ms, state };
+        let flush = Flush { version, deletes, name, shard: shard.id, epoch, window, windows, modified_ms, state };
         let build = move |part: TenantWindow| match is_history.then(|| period_ms(&config, &part.tenant)) {
             Some(period_ms) => flush.of_history(part, period_ms),
             None => flush.of_window(part),
