@@ -189,13 +189,6 @@ bench: ## the criterion benchmarks of single modules
 peers: ## the benchmark NAME on real nodes, beside other servers; without NAME, their list
 	@./benches/peers/peers.sh $(NAME)
 
-# Released names: `make rule-peers` is `make peers NAME=rule_peers`. A new benchmark needs none.
-peer_aliases := $(addsuffix -peers,alertmanager dashboard rule scrape shape) capacity first-requests memory overload \
-  $(addsuffix -cost,archive catalog churn cluster history idle pipeline storage tenant) rule-spread
-.PHONY: $(peer_aliases)
-$(peer_aliases):
-	@./benches/peers/peers.sh $(subst -,_,$@)
-
 .PHONY: cluster-scale
 cluster-scale: # messages, entries and fsyncs per node in simulated clusters of 10, 30 and 100 nodes
 	METROLITH_SIM_NODES="10 30 100" cargo test --locked --release --test simulate -- --ignored scale_tests --nocapture

@@ -85,10 +85,8 @@ pub fn write(corpus: &FilePath) {
     for (name, log) in logs() {
         save("log_reader", name, log);
     }
-    for (tag, name) in [(0, "rows_1.bin"), (3, "partials_1.bin")] {
-        let golden_file = FilePath::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
-        save("peer_messages", name, [&[tag][..], &std::fs::read(golden_file).unwrap()].concat());
-    }
+    let rows = FilePath::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/rows_1.bin");
+    save("peer_messages", "rows_1.bin", [vec![0], std::fs::read(rows).unwrap()].concat());
     // A reply for three sections; the second has one row that was too late.
     save("peer_messages", "reply", [2, 0, 0, 1, 1, 5, 2, 0, 0].into());
     save("peer_messages", "pieces", [8, 5, 0].into());

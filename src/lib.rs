@@ -1,8 +1,29 @@
 //! Metrolith: a clustered long-term store for Prometheus metrics.
 //!
-//! This crate assembles a node and the command line from the crates in `src/`, and re-exports their public modules.
-//! Only the paths below `metrolith` are offered (`docs/library.md`). `docs/architecture.md` has a picture of the crates,
-//! and walks one sample and one query through them.
+//! Metrolith is a program. To contain it in another, use [`cli::run`], or [`Config`] with [`node::run`] or
+//! [`RunningNode`]. Everything else changes in any release.
+//!
+//! ```
+//! use metrolith::telemetry::RootRegistry;
+//! use metrolith::{Config, RunningNode};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> anyhow::Result<()> {
+//! let dir = tempfile::tempdir()?;
+//! let data_dir = dir.path().display().to_string();
+//! let flags = [("data_dir", data_dir.as_str()), ("http", "127.0.0.1:0"), ("grpc", "127.0.0.1:0")];
+//! let flags = flags.map(|(key, value)| (key.to_owned(), value.to_owned()));
+//! let config = Config::load(None, &|_| None, &flags)?.config;
+//! let node = RunningNode::start(config, RootRegistry::new()).await?;
+//!
+//! let url = format!("http://{}/api/v1/query?query=6*7", node.address());
+//! let answer = reqwest::Client::builder().no_proxy().build()?.get(url).send().await?.text().await?;
+//! assert!(answer.contains(r#""42""#), "{answer}");
+//! node.stop().await
+//! # }
+//! ```
+//!
+//! `docs/architecture.md` has a picture of the crates, and walks a sample, a query and a rule through them.
 
 pub mod node;
 
@@ -11,13 +32,16 @@ pub mod cli;
 #[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
 
-// Inlined from another crate, a module would also show its hidden re-exports.
-#[doc(no_inline)]
+pub use config::Config;
+pub use node::RunningNode;
+
+// For the tests, benchmarks and fuzz targets.
+#[doc(hidden)]
 pub use {
     metrolith_api::api,
     metrolith_catalog::{meta, store},
     metrolith_config::{config, telemetry},
-    metrolith_ingest::ingest,
+    metrolith_ingest::{compact, ingest},
     metrolith_model::{chunk, error, model},
     metrolith_promql::promql,
     metrolith_query::query,
@@ -26,9 +50,6 @@ pub use {
     metrolith_transfer::transfer,
     metrolith_wire::{env, proto},
 };
-
-#[doc(hidden)]
-pub use metrolith_ingest::compact;
 
 use metrolith_alerting::alerting;
 use metrolith_api::{health, operator};

@@ -24,7 +24,6 @@ mod bucket;
 mod bucket_location;
 mod catch_up;
 mod clocks;
-mod compat;
 pub(crate) mod components;
 mod cooldowns;
 pub(crate) mod data_dir;
@@ -495,6 +494,3 @@ impl RunningNode {
         outcome.map_err(anyhow::Error::from)
     }
 }
-
-#[doc(hidden)]
-pub use compat::in_node::*;

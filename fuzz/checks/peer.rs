@@ -1,26 +1,21 @@
 //! Checks the decoders of peer messages and meta commands with arbitrary bytes.
 
 use bytes::Bytes;
-use metrolith::error::{Error, Kind};
 use metrolith::ingest::forward::rows::{ForwardedRows, unpack};
 use metrolith::ingest::shard::reply::read_append_reply;
 use metrolith::meta::{Command, MetaMachine, MetaReply, State};
 use metrolith::model::Batch;
 use metrolith::peers;
-use metrolith::promql::exec::partial::{Reader, Shape};
-use metrolith::promql::operator::AggregateOp;
 use metrolith::proto::v1::RaftMessage;
 use metrolith::proto::v1::RequestPayload;
 use metrolith::raft::StateMachine;
 
-/// The memory limit for partial results, in bytes.
-const MAX_PARTIAL_BYTES: usize = 1 << 20;
 /// The size limit for uncompressed rows, in bytes; a real node enforces one in admission control.
 const MAX_ROW_BYTES: usize = 16 << 20;
 
 /// Checks that decoding never panics, and returns whether it succeeded.
 ///
-/// The first byte selects the message: rows (0), compressed rows (1), an append reply (2), partial results (3), meta
+/// The first byte selects the message: rows (0), compressed rows (1), an append reply (2), meta
 /// commands, each with a 2-byte length prefix (4), a meta reply (5), a meta snapshot (6), a compressed request (7),
 /// damage to the tasks or results of a divided query (8), an amendment of meta (9).
 pub fn peer_messages(data: &[u8]) -> bool {
@@ -29,7 +24,6 @@ pub fn peer_messages(data: &[u8]) -> bool {
         0 => rows(bytes),
         1 => compressed_rows(bytes),
         2 => read_append_reply(bytes, 3).is_ok(),
-        3 => partials(bytes),
         4 => commands(bytes),
         5 => MetaReply::decode(&Bytes::copy_from_slice(bytes)).is_ok(),
         6 => snapshot(bytes),
@@ -56,18 +50,6 @@ fn compressed_request(bytes: &[u8]) -> bool {
     let uncompressed_bytes = u64::from(u32::from_le_bytes(*length));
     let body = Bytes::copy_from_slice(rest);
     peers::decompress_request(RequestPayload::Raft(RaftMessage { group: 1, to: 2, body, uncompressed_bytes })).is_ok()
-}
-
-fn partials(bytes: &[u8]) -> bool {
-    let shape = |op| Shape { op, steps: 5 };
-    let mut reader = Reader::new(vec![shape(AggregateOp::Sum), shape(AggregateOp::Max), shape(AggregateOp::Count)]);
-    let mut remaining = MAX_PARTIAL_BYTES;
-    let mut admit = |bytes: usize| {
-        let limit_error = || Error::new(Kind::Unavailable, "memory limit exceeded");
-        remaining = remaining.checked_sub(bytes).ok_or_else(limit_error)?;
-        Ok(())
-    };
-    reader.read(bytes, &mut admit).is_ok() && reader.finish().is_ok()
 }
 
 fn commands(mut bytes: &[u8]) -> bool {

@@ -4,7 +4,6 @@
 //!
 //! *Not here:* the meaning of rules, routes and receivers (`notify`).
 
-#[doc(hidden)]
 pub mod alerting;
 
 use metrolith_catalog::{meta, store};

@@ -4,10 +4,8 @@
 //!
 //! *Not here:* starting and stopping the parts (`metrolith::node`).
 
-#[doc(hidden)]
 pub mod operator;
 
-#[doc(hidden)]
 pub mod health;
 
 pub mod api;

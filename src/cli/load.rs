@@ -5,7 +5,6 @@
 //!
 //! *Not here:* measuring the server's memory or CPU; the target can be any remote-write receiver.
 
-#[doc(hidden)]
 pub mod ack_log;
 mod sender;
 pub(super) mod stats;
@@ -251,9 +250,6 @@ fn write_urls(list: &str) -> anyhow::Result<Vec<url::Url>> {
     };
     list.split(',').map(|text| parse_url(text.trim())).collect()
 }
-
-#[doc(hidden)]
-pub use crate::cli::compat::in_load::*;
 
 #[cfg(test)]
 mod tests;

@@ -23,11 +23,9 @@ mod bucket;
 mod cluster;
 mod columns;
 mod compare;
-mod compat;
 mod config;
 mod export;
 mod import;
-#[doc(hidden)]
 pub mod load;
 mod log;
 mod loss;

@@ -21,64 +21,42 @@
 //!
 //! *Not here:* the effect of settings (each component), flag parsing (`cli`).
 
-#[doc(hidden)]
 pub mod alerting;
 pub(crate) mod alertmanager;
-#[doc(hidden)]
 pub mod api_limits;
 mod archive;
-#[doc(hidden)]
 pub mod aws;
 pub(crate) mod blocked;
 mod changes;
-mod compat;
 pub(crate) mod container;
-#[doc(hidden)]
 pub mod de;
-#[doc(hidden)]
 pub mod discovery;
 pub mod docs;
-#[doc(hidden)]
 pub mod environment;
-#[doc(hidden)]
 pub mod features;
 mod federation;
-#[doc(hidden)]
 pub mod http;
 mod inline;
-#[doc(hidden)]
 pub mod lists;
 pub(crate) mod live;
-#[doc(hidden)]
 pub mod operator;
-#[doc(hidden)]
 pub mod otlp;
 mod paths;
 mod read_only;
-#[doc(hidden)]
 pub mod relabel;
-#[doc(hidden)]
 pub mod remote_read;
 pub(crate) mod retention;
 mod roles;
 mod rule_default;
-#[doc(hidden)]
 pub mod scrape;
-#[doc(hidden)]
 pub mod section;
-#[doc(hidden)]
 pub mod sending;
-#[doc(hidden)]
 pub mod settings;
-#[doc(hidden)]
 pub mod storage;
-#[doc(hidden)]
 pub mod strays;
-#[doc(hidden)]
 pub mod syntax;
 mod tenants;
 mod validation;
-#[doc(hidden)]
 pub mod value;
 mod yaml;
 
@@ -91,14 +69,11 @@ use crate::model::TenantId;
 use crate::model::cold::CollectTree;
 pub use alerting::Alerting;
 pub use api_limits::{ApiLimits, LimitValues};
-#[doc(hidden)]
 pub use environment::hostname;
 use environment::{Variables, variable_name};
 pub use features::{Feature, Features};
 pub use live::LiveConfig;
-#[doc(hidden)]
 pub use paths::new_directory_warning;
-#[doc(hidden)]
 pub use roles::{Role, RoleSet};
 pub use rule_default::RuleDefault;
 use section::{Setting, SettingsSection};
@@ -212,7 +187,6 @@ impl Config {
     }
 
     /// Like [`Config::load`], with `self` as the defaults.
-    #[doc(hidden)]
     pub fn load_over(
         self,
         adoption: storage::Adoption,
@@ -344,7 +318,6 @@ impl Config {
 
     /// The bucket of a new cluster that is told none. A bucket that has moved out of a lost data directory counts, so
     /// that a node which starts there again does not ignore its cluster's history.
-    #[doc(hidden)]
     pub fn default_bucket(&self) -> Result<String, Error> {
         let dir = self.data_dir.join(DEFAULT_BUCKET);
         let inside = bucket_url(&format!("file://{}", dir.display()))?;
@@ -379,7 +352,6 @@ impl Config {
 const DEFAULT_BUCKET: &str = "bucket";
 
 /// Where a default bucket moves when its cluster grows: from `file://DIR/bucket` to `file://DIR-bucket`.
-#[doc(hidden)]
 pub fn bucket_beside(url: &str) -> Option<String> {
     let dir = Path::new(url.strip_prefix("file://")?);
     let data_dir = dir.parent().filter(|data_dir| dir.ends_with(DEFAULT_BUCKET) && data_dir.file_name().is_some())?;
@@ -437,7 +409,6 @@ fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(
 }
 
 /// Builds the message for an unknown key, suggesting a similar known key if there is one.
-#[doc(hidden)]
 pub fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
     match closest(key, known) {
         Some(name) => format!("unknown key {key:?}, did you mean {name:?}?"),
@@ -446,7 +417,6 @@ pub fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
 }
 
 /// The known name that `key` most resembles, unless it resembles none.
-#[doc(hidden)]
 pub fn closest<'a, S: AsRef<str>>(key: &str, known: &'a [S]) -> Option<&'a str> {
     let similarity = |name: &str| {
         let key_score = strsim::normalized_damerau_levenshtein(key, name);
@@ -474,9 +444,6 @@ fn check_bounds(section: &mut impl SettingsSection, prefix: &str) -> Result<(), 
     });
     first_error.map_or(Ok(()), Err)
 }
-
-#[doc(hidden)]
-pub use compat::in_config::*;
 
 #[cfg(test)]
 mod misspelling_tests;

@@ -4,10 +4,8 @@
 //!
 //! *Not here:* rule files and `alertmanager.yml` (`notify`).
 
-#[doc(hidden)]
 pub mod yaml;
 
-#[doc(hidden)]
 pub mod ignored;
 
 pub mod config;

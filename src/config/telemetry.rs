@@ -15,17 +15,12 @@
 //!
 //! *Not here:* the HTTP route (`api`), the metrics of each module (its `Metrics`).
 
-#[doc(hidden)]
 pub mod add;
-mod compat;
-#[doc(hidden)]
 pub mod exposition;
 mod logfmt;
 mod process;
-#[doc(hidden)]
 pub mod resident;
 mod targets;
-#[doc(hidden)]
 pub mod upstream;
 
 use std::sync::Arc;
@@ -43,7 +38,6 @@ use crate::config::{self, LogFormat, LogLevel};
 use crate::error::{HasKind, Kind};
 use crate::model::TenantId;
 pub use exposition::Exposition;
-#[doc(hidden)]
 pub use process::ProcessUsage;
 
 /// The label of per-tenant metrics.
@@ -174,9 +168,6 @@ impl Metrics {
         Ok(exposition::filter_by_label(&self.encode(Exposition::OpenMetrics)?, TENANT, &[tenant.as_str()]))
     }
 }
-
-#[doc(hidden)]
-pub use compat::in_telemetry::*;
 
 #[cfg(test)]
 mod tests {

@@ -4,12 +4,10 @@
 //!
 //! *Not here:* HTTP (`api`), scraping (`scrape`).
 
-#[doc(hidden)]
 pub mod relabel;
 
 pub mod ingest;
 
-#[doc(hidden)]
 pub mod compact;
 
 use metrolith_catalog::{meta, store};

@@ -6,7 +6,6 @@
 
 pub mod error;
 
-#[doc(hidden)]
 pub mod codec;
 
 pub mod model;

@@ -4,19 +4,14 @@
 //!
 //! *Not here:* which node evaluates or notifies, and the state that survives it (`alerting`).
 
-#[doc(hidden)]
 pub mod template;
 
-#[doc(hidden)]
 pub mod http_client;
 
-#[doc(hidden)]
 pub mod discovery;
 
-#[doc(hidden)]
 pub mod rules;
 
-#[doc(hidden)]
 pub mod alertmanager;
 
 use metrolith_config::{config, ignored, yaml};

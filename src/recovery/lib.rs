@@ -4,7 +4,6 @@
 //!
 //! *Not here:* the commands `backup` and `cluster recover` (`metrolith::cli`).
 
-#[doc(hidden)]
 pub mod recovery;
 
 use metrolith_alerting::alerting;

@@ -4,10 +4,8 @@
 //!
 //! *Not here:* finding targets (`notify`), parsing their answers (`wire`).
 
-#[doc(hidden)]
 pub mod scrape;
 
-#[doc(hidden)]
 pub mod sending;
 
 use metrolith_alerting::alerting;

@@ -4,20 +4,16 @@
 //!
 //! *Not here:* settings (`config`), connections (`raft`, `notify`, `api`).
 
-#[doc(hidden)]
 pub mod memory;
 
 pub mod env;
 
 pub mod proto;
 
-#[doc(hidden)]
 pub mod problems;
 
-#[doc(hidden)]
 pub mod exposition;
 
-#[doc(hidden)]
 pub mod tls;
 
 use metrolith_model::{codec, error, model};

@@ -5,10 +5,8 @@
 //!
 //! *Not here:* decoding of write requests (`ingest::decode`, handwritten and seven times faster than these types).
 
-#[doc(hidden)]
 pub mod compressed;
 mod fields;
-#[doc(hidden)]
 pub mod wire;
 
 use prost::Message;
@@ -42,21 +40,18 @@ pub mod v1 {
 
 /// What the write path keeps in the alerting group.
 #[allow(clippy::all, clippy::pedantic)]
-#[doc(hidden)]
 pub mod ingest {
     include!(concat!(env!("OUT_DIR"), "/metrolith.v1.ingest.rs"));
 }
 
 /// What scraping nodes ask each other.
 #[allow(clippy::all, clippy::pedantic)]
-#[doc(hidden)]
 pub mod scrape {
     include!(concat!(env!("OUT_DIR"), "/metrolith.v1.scrape.rs"));
 }
 
 /// Appends `content` as the field `tag`, keeping the sign of `value`, which is its double field `value_tag`. prost omits
 /// a double that equals 0, and so turns -0 into 0.
-#[doc(hidden)]
 pub fn encode_signed(tag: u32, content: &impl Message, (value_tag, value): (u32, f64), out: &mut Vec<u8>) {
     if value != 0.0 || value.is_sign_positive() {
         return message::encode(tag, content, out);
@@ -67,7 +62,6 @@ pub fn encode_signed(tag: u32, content: &impl Message, (value_tag, value): (u32,
 }
 
 /// Appends an encoded message as the field `tag`.
-#[doc(hidden)]
 pub fn encode_nested(tag: u32, encoded: &[u8], out: &mut Vec<u8>) {
     encode_key(tag, WireType::LengthDelimited, out);
     encode_varint(encoded.len() as u64, out);
@@ -75,7 +69,6 @@ pub fn encode_nested(tag: u32, encoded: &[u8], out: &mut Vec<u8>) {
 }
 
 impl v1::SeriesGroup {
-    #[doc(hidden)]
     pub fn add(&mut self, claim: v1::SeriesClaim) {
         self.wanted += claim.series;
         self.claims.push(claim);

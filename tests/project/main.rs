@@ -11,6 +11,5 @@ mod deploy;
 // Public, because it includes the public items of the fuzz crate.
 pub mod fuzz_corpus;
 mod real_scrapes;
-mod released_api;
 mod settings;
 mod skipping;

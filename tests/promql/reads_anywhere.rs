@@ -7,8 +7,6 @@
 //!
 //! *Not here:* the encoding of parts (`head::part`), the connection itself (`peers`).
 
-#![allow(clippy::disallowed_methods, reason = "these tests read without restriction")]
-
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -39,10 +37,15 @@ use metrolith::promql::source::{SelectRequest, Source};
 use metrolith::proto::v1::{EvaluateReply, EvaluateRequest, Failure, ReadHeadReply};
 use metrolith::query::blocks::BlockReaders;
 use metrolith::query::budget::NodeBudget;
+use metrolith::query::evaluation::estimated::Precision;
+use metrolith::query::evaluation::observers::QueryObservers;
+use metrolith::query::read::ReadOptions;
+use metrolith::query::reader::Reader;
 use metrolith::query::remote::heads_client::ReadHeadRpc;
 use metrolith::query::remote::wire::EvaluateRpc;
 use metrolith::query::{
-    HeadServer, Querier, Queries, QueryJob, QueryKind, QueryOptions, QueryRequest, ReadQuery, RemoteHeads,
+    HeadServer, Querier, Queries, QueryError, QueryJob, QueryKind, QueryOptions, QueryOutput, QueryRequest, ReadQuery,
+    RemoteHeads,
 };
 use metrolith::raft::{self, Bootstrap, Host, HostOptions, ReplicaId, StateMachine};
 use metrolith::store::{self, Bucket, Tables};
@@ -277,7 +280,7 @@ fn job(kind: QueryKind) -> QueryJob {
 async fn look_up(queries: &Arc<Queries>, matchers: &[Matcher], range: TimeRange) -> String {
     let (matchers, selectors) = (matchers.to_vec(), vec![matchers.to_vec()]);
     let owned_selectors = selectors.clone();
-    let found = queries.look_up(job(QueryKind::Series), move |querier, active| {
+    let found = queries.look_up(&Reader::UNRESTRICTED, job(QueryKind::Series), move |querier, active| {
         async move {
             let (tenant, budget, matchers) = (TenantId::anonymous(), &*active.budget, &matchers);
             let mut out = vec![
@@ -317,12 +320,20 @@ async fn look_up(queries: &Arc<Queries>, matchers: &[Matcher], range: TimeRange)
         .boxed()
     });
     let mut out = found.await.unwrap().value;
-    let newest = queries.newest(job(QueryKind::Federate), selectors.clone(), range.end).await;
+    let newest = queries
+        .newest(&Reader::UNRESTRICTED, job(QueryKind::Federate), selectors.clone(), range.end, Labels::empty())
+        .await;
     out.push(format!("{:?}", newest.unwrap().value));
     let query = ReadQuery { matchers: selectors[0].clone(), range };
-    let samples = queries.read_samples(job(QueryKind::Read), vec![query]).await;
+    let samples =
+        queries.read_samples(&Reader::UNRESTRICTED, job(QueryKind::Read), vec![query], ReadOptions::default()).await;
     out.push(format!("{:?}", samples.unwrap().value));
     out.join("\n")
+}
+
+/// Runs a query for an unrestricted reader.
+async fn run(queries: &Queries, request: QueryRequest) -> Result<QueryOutput, QueryError> {
+    queries.run(&Reader::UNRESTRICTED, request, QueryObservers::default(), Precision::Exact).await
 }
 
 fn request(text: &str, times: Times) -> QueryRequest {
@@ -349,7 +360,7 @@ async fn run_query(queries: &Arc<Queries>, text: &str, times: Times) -> String {
 
 /// Also returns the samples read. A divided query reads more if it repeats an expression.
 async fn run_and_count(queries: &Arc<Queries>, text: &str, times: Times) -> (String, u64) {
-    match queries.run(request(text, times)).await {
+    match run(queries, request(text, times)).await {
         // Use the `Debug` output: it is exact for floats and, unlike `==`, treats NaNs as equal.
         Ok(response) => {
             let result = &response.result;
@@ -420,7 +431,7 @@ async fn an_instant_query_reads_one_sample_of_a_series_that_has_turned_from_hist
         head.append_float(id, 2000, 2.0, 0, i64::MAX);
     });
     for node in [world.full_node(), world.queries(0, 1 << 30, world.read_head_rpc())] {
-        assert_eq!(node.run(request("h", Times::Instant(3000))).await.unwrap().result.stats.samples_read, 1);
+        assert_eq!(run(&node, request("h", Times::Instant(3000))).await.unwrap().result.stats.samples_read, 1);
     }
 }
 
@@ -560,10 +571,7 @@ async fn a_broken_stream_is_retried_and_never_gives_a_partial_result() {
 
 /// Returns a world with two metrics whose sums depend on the order of additions, and some histograms.
 async fn world_with_inexact_sums(series: usize) -> World {
-    with_inexact_sums(World::new().await, series)
-}
-
-fn with_inexact_sums(world: World, series: usize) -> World {
+    let world = World::new().await;
     for n in 0..series {
         for metric in ["x_total", "y"] {
             let (n_text, group) = (n.to_string(), (n % 7).to_string());
@@ -760,42 +768,33 @@ async fn a_failed_fragment_falls_back_to_local_evaluation() {
     }
 }
 
-/// What a node below [`SHARES_LEVEL`] asks.
-fn fragment_request() -> EvaluateRequest {
-    EvaluateRequest {
-        version: metrolith::promql::exec::partial::VERSION,
-        tenant: "anonymous".into(),
-        query: "sum(x_total)".into(),
-        start: 1_800_000,
-        end: 1_800_000,
-        step: 1,
-        lookback: 300_000,
-        nodes: vec![1],
-        epoch: EPOCH.0,
-        shards: SHARDS,
-        shard_ids: vec![2, 3],
-        max_samples: 1 << 30,
-        max_bytes: 1 << 30,
-        ..EvaluateRequest::default()
-    }
+/// Returns the request for a share that a node with one shard sends.
+async fn share_request(world: &World) -> EvaluateRequest {
+    let (sent, mut requests) = tokio::sync::mpsc::unbounded_channel();
+    let answer = world.evaluate();
+    let evaluate: EvaluateRpc = Arc::new(move |node, request| {
+        sent.send(request.clone()).unwrap();
+        answer(node, request)
+    });
+    let sparse = world.distributing_queries(0b0001, 1 << 30, world.read_head_rpc(), Some(evaluate));
+    run_query(&sparse, "sum(x_total)", NOW).await;
+    requests.try_recv().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_rejects_a_fragment_it_cannot_fully_evaluate() {
-    // From level 11 on, a node needs no replica.
-    let world = with_inexact_sums(World::of(views(10, 0)).await, 5);
-    let request = fragment_request();
+async fn a_node_rejects_a_share_it_cannot_fully_evaluate() {
+    let world = world_with_inexact_sums(5).await;
+    let request = share_request(&world).await;
     let error_text = async |queries: &Arc<Queries>, request: EvaluateRequest| {
         let replies: Vec<EvaluateReply> = queries.evaluate(request).collect().await;
         replies.last().unwrap().failure.as_ref().map_or(String::new(), |failure| failure.message.clone())
     };
-    let (full, sparse) = (world.full_node(), world.queries(0b0110, 1 << 30, world.read_head_rpc()));
+    let full = world.full_node();
     assert_eq!(error_text(&full, request.clone()).await, "");
-    assert!(error_text(&sparse, request.clone()).await.contains("caught-up replica"));
     for (changed, expected) in [
-        (EvaluateRequest { shards: 5, ..request.clone() }, "caught-up replica"),
-        (EvaluateRequest { shard_ids: vec![9], ..request.clone() }, "caught-up replica"),
-        (EvaluateRequest { nodes: vec![0], ..request.clone() }, "planned the query differently"),
+        (EvaluateRequest { version: 1, ..request.clone() }, "format version 1"),
+        (EvaluateRequest { share: None, ..request.clone() }, "no share"),
+        (EvaluateRequest { shard_ids: vec![9], ..request.clone() }, "do not fit"),
         (EvaluateRequest { tenant: "no/tenant".into(), ..request.clone() }, "tenant"),
         (EvaluateRequest { query: "sum(".into(), ..request.clone() }, "parse error"),
         (EvaluateRequest { step: 0, ..request.clone() }, "by 0"),
@@ -847,7 +846,7 @@ async fn a_fragment_is_cancelled_when_its_caller_disconnects() {
 async fn an_unreachable_shard_makes_the_query_unavailable() {
     let world = World::new().await;
     let sparse = world.queries(0b0111, 1 << 30, Arc::new(|_, _| stream::iter([Err(peer_error())]).boxed()));
-    let names = sparse.look_up(job(QueryKind::Labels), |querier, active| {
+    let names = sparse.look_up(&Reader::UNRESTRICTED, job(QueryKind::Labels), |querier, active| {
         let tenant = TenantId::anonymous();
         async move { querier.label_names(&tenant, &[], TimeRange::all(), &active.budget).await }.boxed()
     });
@@ -860,18 +859,18 @@ async fn an_unreachable_shard_makes_the_query_unavailable() {
 async fn a_partial_result_is_returned_only_on_request() {
     let world = filled_world(40).await;
     let failing_rpc: ReadHeadRpc = Arc::new(|_, _| stream::iter([Err(peer_error())]).boxed());
-    let full = world.full_node().run(request(COUNT, NOW)).await.unwrap();
+    let full = run(&world.full_node(), request(COUNT, NOW)).await.unwrap();
     let sparse = world.distributing_queries(0b0111, 1 << 30, Arc::clone(&failing_rpc), Some(world.evaluate()));
-    let fanout = sparse.run(request(COUNT, NOW)).await.unwrap();
+    let fanout = run(&sparse, request(COUNT, NOW)).await.unwrap();
     assert_eq!(format!("{:?}", fanout.result.value), format!("{:?}", full.result.value));
     // The peer cannot read the shard either.
     let peer = world.queries(0b0111, 1 << 30, Arc::clone(&failing_rpc));
     let evaluate: EvaluateRpc = Arc::new(move |_, request| peer.evaluate(request).map(Ok).boxed());
     let sparse = world.distributing_queries(0b0111, 1 << 30, failing_rpc, Some(evaluate));
     let new_request = || request("count(x) + count(x)", NOW);
-    let error = sparse.run(new_request()).await.unwrap_err();
+    let error = run(&sparse, new_request()).await.unwrap_err();
     assert!(error.to_string().contains("no address"), "{error}");
-    let found = sparse.run(QueryRequest { partial: true, ..new_request() }).await.unwrap();
+    let found = run(&sparse, QueryRequest { partial: true, ..new_request() }).await.unwrap();
     let warnings = found.result.annotations.render(Severity::Warning, "", 10);
     assert!(warnings.len() == 1 && warnings[0].contains("partial answer: shard 3 cannot be read: "), "{warnings:?}");
     let QueryValue::Vector(samples) = &found.result.value else { panic!("{found:?}") };

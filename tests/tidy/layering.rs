@@ -221,8 +221,7 @@ fn circles(mut graph: ImportGraph) -> ImportGraph {
 #[test]
 fn files_do_not_import_each_other_in_a_circle() {
     let mut sources = Vec::from_iter(source::all());
-    // A `compat.rs` only gives a module's own items their former names.
-    sources.retain(|source| WITHOUT_CIRCLES.contains(&source.module()[0]) && !source.path.ends_with("/compat.rs"));
+    sources.retain(|source| WITHOUT_CIRCLES.contains(&source.module()[0]));
     let modules = sources.iter().map(|source| source.module().join("::")).collect();
     let imports_of = |source: &Source| {
         let code: Vec<&str> = source.code.lines().take(source.lines_before_tests()).collect();

@@ -15,12 +15,8 @@
 //!
 //! *Not here:* evaluation (`query`), ingestion (`ingest`).
 
-mod compat;
 pub mod grpc;
-#[cfg(clippy)]
-mod guards;
 pub mod http;
 mod query_lists;
 mod report;
-#[doc(hidden)]
 pub mod shared_use;

@@ -25,7 +25,7 @@ use super::state::State;
 use crate::env::Rng;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::cold::CollectTree;
-use crate::model::{Epoch, NodeId, TenantId};
+use crate::model::{Epoch, NodeId};
 use crate::proto::v1::RecoveryRequest;
 use crate::raft::{Group, GroupId, Members, ReplicaId};
 
@@ -131,17 +131,8 @@ impl ClusterAdmin<'_> {
         self.begin_epoch(&state, (shards, state.newest_widths()), &|_| true).await
     }
 
-    /// Starts an epoch with a new list of spread tenants; `None` spreads all tenants. Fails if another epoch has
-    /// started since `state`.
-    #[metrolith_macros::boxed]
-    pub async fn set_spread(&self, state: &State, spread: Option<BTreeSet<TenantId>>) -> Result<(), Error> {
-        let widths = spread.map(|tenants| tenants.into_iter().map(|tenant| (tenant, u32::MAX)).collect_tree());
-        self.set_widths(state, widths).await
-    }
-
     /// Like [`Self::set_spread`], with widths.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn set_widths(&self, state: &State, widths: Widths) -> Result<(), Error> {
         self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
         self.begin_epoch(state, (state.shard_map.shards, widths), &|_| true).await

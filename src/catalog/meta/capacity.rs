@@ -24,7 +24,6 @@ impl State {
     }
 
     /// The `head.max_memory_bytes` of the smallest node; 0 if that is not known.
-    #[doc(hidden)]
     pub fn smallest_head_bytes(&self) -> u64 {
         let head_bytes = |node: &Node| u64::from(protocol::number_after(IDENTIFIER, &node.version)) << 20;
         self.nodes_with_heads().map(head_bytes).min().unwrap_or(0)

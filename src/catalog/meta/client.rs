@@ -51,7 +51,6 @@ pub struct Client {
 
 impl Client {
     /// The time for work that takes at most `floor` with a fast network and fast disks.
-    #[doc(hidden)]
     pub fn deadline(&self, floor: Duration) -> Duration {
         self.peers.timing().deadline(floor)
     }
@@ -62,7 +61,6 @@ impl Client {
         self.propose_encoded(command.encode()).await
     }
 
-    #[doc(hidden)]
     pub async fn propose_encoded(&self, entry: Bytes) -> Result<MetaReply, Error> {
         tracing::debug!(bytes = entry.len(), "proposing a command to meta");
         let reply = self.propose_entry(entry).await.map_err(|e| Error::new(e.kind(), e.to_string()))?;

@@ -179,6 +179,3 @@ impl FieldReader {
         if self.0.is_empty() { Ok(()) } else { Err(MetaDecodeError::TrailingBytes) }
     }
 }
-
-#[doc(hidden)]
-pub use crate::meta::compat::in_codec::*;

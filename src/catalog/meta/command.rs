@@ -478,8 +478,5 @@ fn decode_rules(r: &mut FieldReader) -> Result<TableRules, MetaDecodeError> {
     Ok(TableRules { protocol, properties })
 }
 
-#[doc(hidden)]
-pub use crate::meta::compat::in_command::*;
-
 #[cfg(test)]
 mod tests;

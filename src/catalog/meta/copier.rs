@@ -243,8 +243,5 @@ impl Copier {
     }
 }
 
-#[doc(hidden)]
-pub use crate::meta::compat::in_copier::*;
-
 #[cfg(test)]
 mod tests;

@@ -20,7 +20,6 @@ pub fn with_credentials(version: String, config: &Config) -> String {
 }
 
 impl Node {
-    #[doc(hidden)]
     pub fn authenticates(&self) -> bool {
         protocol::number_after(IDENTIFIER, &self.version) > 0
     }

@@ -31,31 +31,26 @@ const TENANT_APP_PREFIX: &str = "drill-end-";
 const OPEN_END: i64 = i64::MAX;
 
 impl State {
-    #[doc(hidden)]
     pub fn is_drill(&self) -> bool {
         self.drill_end_ms() == Some(OPEN_END)
     }
 
     /// Whether the tenant is a drill of its own.
-    #[doc(hidden)]
     pub fn is_drill_tenant(&self, tenant: &TenantId) -> bool {
         self.tenant_drill_end_ms(tenant) == Some(OPEN_END)
     }
 
     /// Whether the tenant is a drill of its own, or was one.
-    #[doc(hidden)]
     pub fn has_had_drill(&self, tenant: &TenantId) -> bool {
         self.tenant_drill_end_ms(tenant).is_some()
     }
 
-    #[doc(hidden)]
     pub fn drill_tenants(&self) -> Vec<TenantId> {
         let open = self.tenant_drills().filter(|(_, end_ms)| *end_ms == OPEN_END);
         open.filter_map(|(name, _)| TenantId::new(name).ok()).collect()
     }
 
     /// Why nothing of the tenant may leave the cluster, if that is so. It takes the place of a receiver's answer.
-    #[doc(hidden)]
     pub fn withheld(&self, tenant: &TenantId) -> Option<&'static str> {
         match self.is_drill() {
             true => Some(WITHHELD_BY_CLUSTER),
@@ -64,13 +59,11 @@ impl State {
     }
 
     /// When the tenant's silence ended. `None` while it lasts, and if there was none.
-    #[doc(hidden)]
     pub fn promoted_ms(&self, tenant: &TenantId) -> Option<i64> {
         self.drill_end_ms().max(self.tenant_drill_end_ms(tenant)).filter(|ms| *ms != OPEN_END)
     }
 
     /// Grows whenever a drill of any kind begins or ends.
-    #[doc(hidden)]
     pub fn drill_changes(&self) -> usize {
         let ends = self.tenant_drills().map(|(_, end_ms)| end_ms).chain(self.drill_end_ms());
         ends.map(|end_ms| if end_ms == OPEN_END { 1 } else { 2 }).sum()

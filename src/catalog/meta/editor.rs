@@ -70,7 +70,6 @@ impl TableEditor {
     /// If the table's log in the bucket is damaged, writes a checkpoint without files, from which the log goes on. This
     /// gives up the table's samples: the sweep deletes their files.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn empty_if_damaged(&self, tenant: &TenantId) -> Result<(), Error> {
         self.meta.barrier().await.map_err(to_error)?;
         let state = self.meta.views.current();
@@ -144,7 +143,6 @@ impl TableEditor {
 
     /// Waits until the bucket has all commits to the table so far. An operator's command does so before it reports
     /// success, even if it found nothing to do: the commit of an interrupted run may be only on the nodes' disks.
-    #[doc(hidden)]
     pub async fn confirm_copied(&self, tenant: &TenantId) -> Result<(), Error> {
         self.meta.barrier().await.map_err(to_error)?;
         let version = self.meta.views.current().tables.get(tenant).and_then(|table| table.version);

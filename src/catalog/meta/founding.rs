@@ -22,7 +22,6 @@ const APP: &str = "founders";
 
 impl State {
     /// How many nodes the join list names, while the cluster is founding.
-    #[doc(hidden)]
     pub fn founders(&self) -> Option<usize> {
         self.applications.get(APP).map(|nodes| *nodes as usize)
     }

@@ -94,7 +94,6 @@ impl Leases {
 
     /// The names of the leases that start with `prefix`, in the order of their grants. Leaves out those that this node
     /// has dropped, or could take over.
-    #[doc(hidden)]
     pub fn held(&self, prefix: &str) -> Vec<String> {
         let (state, now, tracker) = (self.meta.views.current(), self.meta.clock.monotonic(), self.tracker.lock());
         let is_held = |name: &str, node: NodeId| match node == self.me {
@@ -174,7 +173,6 @@ impl LeaseTracker {
 }
 
 impl LeaseGuard {
-    #[doc(hidden)]
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -192,9 +190,6 @@ impl Drop for LeaseGuard {
         self.leases.dropped.notify_one();
     }
 }
-
-#[doc(hidden)]
-pub use crate::meta::compat::in_leases::*;
 
 #[cfg(test)]
 mod tests {

@@ -104,8 +104,5 @@ impl StateMachine for MetaMachine {
     }
 }
 
-#[doc(hidden)]
-pub use crate::meta::compat::in_machine::*;
-
 #[cfg(test)]
 mod tests;

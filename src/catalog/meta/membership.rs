@@ -113,8 +113,5 @@ pub fn next(
     }
 }
 
-#[doc(hidden)]
-pub use crate::meta::compat::in_membership::*;
-
 #[cfg(test)]
 mod tests;

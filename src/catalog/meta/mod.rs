@@ -18,67 +18,39 @@
 //!
 //! *Not here:* consensus (`raft`), the bucket (`store`).
 
-#[doc(hidden)]
 pub mod admin;
-#[doc(hidden)]
 pub mod admission;
-#[doc(hidden)]
 pub mod amendment;
 pub(crate) mod barrier;
-#[doc(hidden)]
 pub mod bucket_location;
-#[doc(hidden)]
 pub mod capacity;
-#[doc(hidden)]
 pub mod client;
-#[doc(hidden)]
 pub mod cluster;
-#[doc(hidden)]
 pub mod codec;
-#[doc(hidden)]
 pub mod command;
-mod compat;
-#[doc(hidden)]
 pub mod copier;
-#[doc(hidden)]
 pub mod credentials;
-#[doc(hidden)]
 pub mod drill;
-#[doc(hidden)]
 pub mod editor;
-#[doc(hidden)]
 pub mod founding;
 pub(crate) mod horizons;
-#[doc(hidden)]
 pub mod leases;
 pub mod machine;
 pub(crate) mod majority;
-#[doc(hidden)]
 pub mod membership;
-#[doc(hidden)]
 pub mod metrics;
-#[doc(hidden)]
 pub mod placement;
-#[doc(hidden)]
 pub mod protocol;
-#[doc(hidden)]
 pub mod rebuild;
 mod recorded_time;
 pub mod reply;
-#[doc(hidden)]
 pub mod roles;
-#[doc(hidden)]
 pub mod shard_map;
 mod snapshot;
-#[doc(hidden)]
 pub mod split;
-#[doc(hidden)]
 pub mod state;
-#[doc(hidden)]
 pub mod sweep;
-#[doc(hidden)]
 pub mod tenant_limits;
-#[doc(hidden)]
 pub mod upgrade;
 
 pub use barrier::MetaBarrier;
@@ -95,6 +67,3 @@ pub use recorded_time::RecordedTime;
 pub use reply::{Committed, MetaReply, Refusal};
 pub use shard_map::{ShardMap, TenantMap};
 pub use state::{ClusterId, Lease, State, Table};
-
-#[doc(hidden)]
-pub use compat::in_meta::*;

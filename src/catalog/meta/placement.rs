@@ -404,8 +404,5 @@ impl<'a> PlacementPlan<'a> {
     }
 }
 
-#[doc(hidden)]
-pub use crate::meta::compat::in_placement::*;
-
 #[cfg(test)]
 mod tests;

@@ -57,9 +57,6 @@ pub(crate) const DELETES: u32 = 7;
 /// Tables may hold rollups. Older nodes would not keep them in step with the raw blocks.
 pub const ROLLUPS: u32 = 7;
 
-/// A tenant may have all its series in one shard.
-pub const HOME_SHARDS: u32 = 7;
-
 /// A commit may be split into pieces.
 pub const COMMIT_PIECES: u32 = 7;
 
@@ -99,12 +96,6 @@ pub(crate) const STATELESS_NODES: u32 = 11;
 /// Replicas move whenever two loads differ by two. This waits for the level so that an upgrade moves no replica while
 /// nodes restart.
 pub(crate) const EVEN_LOAD: u32 = 11;
-
-/// A node evaluates fragments over shards of which it has no replica, and whole queries for some of their steps.
-pub const FAN_OUT: u32 = 11;
-
-/// Nodes evaluate shares of any query, with all its options.
-pub const PIECES: u32 = 13;
 
 /// Meta and the alerting group have fewer voters where that lets them outlive a zone.
 pub(crate) const ZONE_SAFE_VOTERS: u32 = 13;
@@ -175,59 +166,42 @@ pub const POSITION_KEYS: u32 = 13;
 pub const COUNTED_LOSSES: u32 = 13;
 
 /// Senders are reported with their names, series and backlogs, and an alert may name a silent one.
-#[doc(hidden)]
 pub const NAMED_SENDERS: u32 = 14;
 
 /// HA pairs are elected by the times of their samples.
-#[doc(hidden)]
 pub const ELECTIONS_BY_SAMPLE_TIME: u32 = 14;
 
 /// Scrapes and rule results may wait in the data directory.
-#[doc(hidden)]
 pub const DISK_QUEUE: u32 = 14;
 /// From this level, `or`, `fill` and `histogram_quantile` of a large query are evaluated in parts.
-#[doc(hidden)]
 pub const CUT_OPERATORS: u32 = 14;
-/// A tenant may use some of the shards.
-#[doc(hidden)]
-pub const WIDTHS: u32 = 14;
 /// History may go through the shards' logs, and one flush may hold many windows.
-#[doc(hidden)]
 pub const LOGGED_HISTORY: u32 = 14;
 /// An Alertmanager configuration may have the kinds of receivers that follow WeChat's.
-#[doc(hidden)]
 pub const MORE_RECEIVERS: u32 = 14;
 /// Relabelling moves series to the tenant in `__meta_tenant_id`.
-#[doc(hidden)]
 pub const MOVED_SERIES: u32 = 14;
 
 /// Meta may hold the restrictions of the web configuration.
-#[doc(hidden)]
 pub const RESTRICTIONS: u32 = 15;
 
 /// A single tenant may be a drill.
-#[doc(hidden)]
 pub const TENANT_DRILLS: u32 = 15;
 
 /// Series and alerts get labels that tell their senders apart, and shards refuse the second sender of an OTLP series.
 /// If nodes began one by one, a sender would alternate between two series, and count twice in a sum.
-#[doc(hidden)]
 pub const DISTINCT_SENDERS: u32 = 15;
 
 /// The series of an HA replica share the fate of their sender, and the alerting group records standbys.
-#[doc(hidden)]
 pub const PAIRS_BY_SENDER: u32 = 15;
 
 /// A moved series is relabelled by the tenant that gets it.
-#[doc(hidden)]
 pub const RULES_AFTER_MOVES: u32 = 15;
 
 /// New epochs go by shard keys, and a tenant gains shards by splits.
-#[doc(hidden)]
 pub const SPLITS: u32 = 15;
 
 /// Rollups keep the distribution of each hour, in a column of table schema 5.
-#[doc(hidden)]
 pub const SPREADS: u32 = 15;
 
 /// Identifier that precedes the level in the build metadata of a version.

@@ -136,6 +136,3 @@ fn restored_table(snapshot: &TableSnapshot) -> Option<RestoredTable> {
         transactions: snapshot.transactions().iter().map(|(app, sequence)| (app.clone(), *sequence)).collect(),
     })
 }
-
-#[doc(hidden)]
-pub use crate::meta::compat::in_rebuild::*;

@@ -29,17 +29,14 @@ pub(super) fn roles_of(version: &str) -> RoleSet {
 }
 
 impl Node {
-    #[doc(hidden)]
     pub fn roles(&self) -> RoleSet {
         roles_of(&self.version)
     }
 
-    #[doc(hidden)]
     pub fn plays(&self, role: Role) -> bool {
         self.roles().has(role)
     }
 
-    #[doc(hidden)]
     pub fn is_stateless(&self) -> bool {
         self.roles().is_stateless()
     }
@@ -47,13 +44,11 @@ impl Node {
 
 impl State {
     /// The nodes that may hold replicas and votes. No decision waits for the others, which come and go.
-    #[doc(hidden)]
     pub fn stateful_nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values().filter(|node| !node.is_stateless())
     }
 
     /// Whether one node holds all of the cluster's state.
-    #[doc(hidden)]
     pub fn has_single_stateful_node(&self) -> bool {
         self.stateful_nodes().take(2).count() == 1
     }

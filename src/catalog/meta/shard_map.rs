@@ -17,7 +17,6 @@ use crate::model::labels::series_hash;
 use crate::model::{Epoch, SeriesHashes, ShardId, ShardKey, TenantId};
 
 /// The widths of an epoch's tenants. An unlisted tenant is at home, and `None` spreads all tenants.
-#[doc(hidden)]
 pub type Widths = Option<BTreeMap<TenantId, u32>>;
 
 /// The shards of one epoch.
@@ -52,7 +51,6 @@ impl ShardMap {
     }
 
     /// The map of a tenant that uses at most `width` shards.
-    #[doc(hidden)]
     pub fn with_width(self, tenant: &TenantId, width: u32) -> TenantMap {
         let home = || self.shard_of(series_hash(tenant.as_str(), ""));
         let subset = (2..self.shards).contains(&width).then(|| Subset { width, offset: home().0 });
@@ -67,17 +65,13 @@ pub struct TenantMap {
     /// The tenant's first shard, if it began with only one.
     pub home: Option<ShardId>,
     /// Set if it began with several shards, but not all.
-    #[doc(hidden)]
     pub subset: Option<Subset>,
     /// Whether its first shards are chosen by key. Splits always are.
-    #[doc(hidden)]
     pub is_by_key: bool,
-    #[doc(hidden)]
     pub splits: Splits,
 }
 
 /// One shard from each of `width` equal ranges of shards.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subset {
     pub width: u32,
@@ -99,7 +93,6 @@ impl TenantMap {
     }
 
     /// Like [`Self::shard_of`], but does not compute a key that cannot matter.
-    #[doc(hidden)]
     #[inline]
     pub fn shard_of_labels(&self, hash: u64, canonical: &str) -> ShardId {
         let goes_by_key = !self.splits.is_empty() || (self.is_by_key && self.home.is_none());
@@ -107,7 +100,6 @@ impl TenantMap {
     }
 
     /// The shard of a series before all splits.
-    #[doc(hidden)]
     #[inline]
     pub fn first_shard_of(&self, series: SeriesHashes) -> ShardId {
         let position = if self.is_by_key { series.key.position() } else { series.hash };
@@ -127,14 +119,12 @@ impl TenantMap {
     }
 
     /// The number of the tenant's shards.
-    #[doc(hidden)]
     pub fn width(&self) -> u32 {
         self.first_width() + self.splits.iter().map(|split| split.targets().count() as u32).sum::<u32>()
     }
 
     /// Estimates the tenant's series from those in some of its shards. Shards fill alike, but for what they have kept.
     /// Nothing tells how much of that is still active, so this is rather too high than too low.
-    #[doc(hidden)]
     pub fn estimate_series(&self, known: &[(ShardId, u64)]) -> u64 {
         let is_unknown = |split: &&Arc<Split>| known.iter().all(|(shard, _)| *shard != split.shard);
         let kept: u64 = self.splits.iter().filter(is_unknown).map(|split| split.kept.len() as u64).sum();
@@ -151,7 +141,6 @@ impl TenantMap {
     }
 
     /// The place of a shard among those that the tenant began with.
-    #[doc(hidden)]
     pub fn first_range_of(&self, shard: ShardId) -> Option<u32> {
         match (self.home, self.subset) {
             (Some(home), _) => (home == shard).then_some(0),
@@ -164,13 +153,11 @@ impl TenantMap {
     }
 
     /// Whether the tenant began with every shard.
-    #[doc(hidden)]
     pub fn is_spread(&self) -> bool {
         self.home.is_none() && self.subset.is_none()
     }
 
     /// A range with the keys of all series that a shard may have; `None` if the tenant does not use it.
-    #[doc(hidden)]
     pub fn keys_of(&self, shard: ShardId) -> Option<RangeInclusive<ShardKey>> {
         match self.first_range_of(shard) {
             Some(_) if !self.is_by_key => Some(ShardKey(0)..=ShardKey::MAX),
@@ -180,7 +167,6 @@ impl TenantMap {
     }
 
     /// The range of keys whose new series go to a shard; `None` if it has none.
-    #[doc(hidden)]
     pub fn own_keys(&self, shard: ShardId) -> Option<RangeInclusive<ShardKey>> {
         match self.splits.of_shard(shard).next_back() {
             Some(split) => split.keys_of(shard),
@@ -192,7 +178,6 @@ impl TenantMap {
     ///
     /// It may take the unused shards that a spread tenant would have in its range, so two shards never take the same.
     /// More than half of them would save little, and leave the nodes unevenly loaded, so it then takes all.
-    #[doc(hidden)]
     pub fn plan_split(&self, shard: ShardId, count: u64) -> Option<Split> {
         let (keys, first_key) = (self.own_keys(shard)?, |shard| *self.map.keys_of(shard).start());
         let is_spare = |other| keys.contains(&first_key(other)) && !self.uses(other);

@@ -87,13 +87,10 @@ pub struct State {
     /// The spread tenants of each live epoch. In an epoch without an entry, all tenants are spread.
     pub spread: BTreeMap<Epoch, Arc<BTreeSet<TenantId>>>,
     /// Of each live epoch that has any, the tenants that use several shards, but not all.
-    #[doc(hidden)]
     pub widths: BTreeMap<Epoch, Arc<BTreeMap<TenantId, u32>>>,
     /// The splits of the live epochs, by tenant.
-    #[doc(hidden)]
     pub splits: Arc<BTreeMap<Epoch, BTreeMap<TenantId, Splits>>>,
     /// The first epoch that assigns series by their shard keys.
-    #[doc(hidden)]
     pub first_epoch_by_key: Option<Epoch>,
     /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster that was created before
     /// placements existed, until its node registers its replicas.
@@ -117,7 +114,6 @@ pub struct State {
     /// The limits that the admin API has set.
     pub limits: Arc<ApiLimits>,
     /// The restrictions of the web configuration, in the encoding of `api::http::access`. Empty if there are none.
-    #[doc(hidden)]
     pub restrictions: Bytes,
 }
 
@@ -177,7 +173,6 @@ impl State {
     }
 
     /// Whether this cluster derives this Delta id for the tenant's table.
-    #[doc(hidden)]
     pub fn has_created(&self, tenant: &TenantId, id: &str) -> bool {
         id == table_id(self.cluster, tenant, DirEncoding::of_table(id))
     }
@@ -454,9 +449,6 @@ fn table_id(cluster: Option<ClusterId>, tenant: &TenantId, encoding: DirEncoding
     seed.extend_from_slice(tenant.as_str().as_bytes());
     encoding.table_id(xxh3_128(&seed).to_be_bytes())
 }
-
-#[doc(hidden)]
-pub use crate::meta::compat::in_state::*;
 
 #[cfg(test)]
 mod tests;

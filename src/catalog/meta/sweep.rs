@@ -98,8 +98,5 @@ impl Sweep<'_> {
     }
 }
 
-#[doc(hidden)]
-pub use crate::meta::compat::in_sweep::*;
-
 #[cfg(test)]
 mod tests;

@@ -86,10 +86,8 @@ pub struct Bucket {
     counts: RequestCounts,
     pub(super) fence: Option<Arc<Fence>>,
     pub(super) versioning: Arc<Versioning>,
-    #[doc(hidden)]
     pub troubles: Arc<TableTroubles>,
     /// The node's register. It starts here, because the bucket is the first part of a node that reports to it.
-    #[doc(hidden)]
     pub problems: Register,
 }
 
@@ -103,7 +101,6 @@ impl Bucket {
     }
 
     /// Like [`Self::open`]. Requests wait out an outage, with a warning on standard error.
-    #[doc(hidden)]
     pub fn open_for_command(url: &str) -> Result<Self, Error> {
         Self::open_with(url, InOutage::Wait)
     }
@@ -176,7 +173,6 @@ impl Bucket {
     }
 
     /// The HTTP requests since the last call, and those among them that failed. Each retry counts.
-    #[doc(hidden)]
     pub fn take_request_counts(&self) -> (u64, u64) {
         std::mem::take(&mut *self.counts.lock())
     }
@@ -210,7 +206,6 @@ impl Bucket {
 
     /// Writes or overwrites an object in one request.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn put_whole(&self, key: &Path, bytes: Bytes) -> Result<(), Error> {
         self.put_version(key, bytes).await.map(drop)
     }
@@ -224,7 +219,6 @@ impl Bucket {
     }
 
     /// Reads up to `length` bytes. Stores refuse a range beyond the end with an error like that of an outage.
-    #[doc(hidden)]
     pub async fn get_part(&self, key: &Path, offset: u64, length: u64) -> Result<Bytes, Error> {
         let bucket_error = |e| Error::bucket("get", key, e);
         let end = self.store.head(key).await.map_err(bucket_error)?.size.min(offset.saturating_add(length));
@@ -232,18 +226,15 @@ impl Bucket {
     }
 
     /// The size of each object under `prefix`.
-    #[doc(hidden)]
     pub async fn sizes(&self, prefix: &Path) -> Result<BTreeMap<Path, u64>, Error> {
         self.list(prefix, None).map_ok(|object| (object.location, object.size)).try_collect().await
     }
 
     /// The size of a part of a multipart upload.
-    #[doc(hidden)]
     pub const PART_BYTES: usize = MULTIPART_BYTES / 2;
 
     /// Writes an object in a multipart upload, holding only a few of its `parts` at a time. If one of them is an error,
     /// the object does not appear.
-    #[doc(hidden)]
     pub async fn put_parts<E: From<Error>>(
         &self,
         key: &Path,

@@ -193,14 +193,12 @@ impl CachedStore {
     }
 
     /// From now on, reads the files that other nodes own through `remote`. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn share(&self, remote: impl RemoteCaches + 'static) {
         self.inner.remote.get_or_init(|| Box::new(remote));
     }
 
     /// Reads a range for another node, which considers this node the file's owner.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn read_as_owner(&self, location: &Path, range: Range<u64>) -> Result<Bytes> {
         Ok(self.read(location, &[range], Requester::OtherNode).await?.swap_remove(0))
     }
@@ -479,9 +477,6 @@ impl ObjectStore for CachedStore {
         self.inner.store.copy_opts(from, to, options).await
     }
 }
-
-#[doc(hidden)]
-pub use crate::store::compat::in_cache::*;
 
 #[cfg(test)]
 mod tests;

@@ -5,18 +5,15 @@
 use super::{Bucket, Error, layout};
 
 impl Bucket {
-    #[doc(hidden)]
     pub async fn mark_as_drill(&self) -> Result<(), Error> {
         let note = "A cluster on this bucket is silent until `metrolith cluster promote`.\n";
         self.put(&layout::DRILL.into(), note.into()).await
     }
 
-    #[doc(hidden)]
     pub async fn is_drill(&self) -> Result<bool, Error> {
         self.exists(&layout::DRILL.into()).await
     }
 
-    #[doc(hidden)]
     pub async fn unmark_drill(&self) -> Result<(), Error> {
         self.delete(&layout::DRILL.into()).await
     }

@@ -63,7 +63,6 @@ pub enum Error {
 }
 
 impl Error {
-    #[doc(hidden)]
     pub fn bucket(operation: &'static str, key: impl ToString, source: object_store::Error) -> Self {
         Self::Bucket { operation, key: key.to_string(), source }
     }
@@ -73,7 +72,6 @@ impl Error {
     }
 
     /// Whether stored data is missing or corrupt, so that a retry would not help.
-    #[doc(hidden)]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Corrupt { .. } | Self::NoVersion { .. })
     }

@@ -211,6 +211,3 @@ impl ObjectStore for FaultyStore {
         self.inner.copy_opts(from, to, options).await
     }
 }
-
-#[doc(hidden)]
-pub use crate::store::compat::in_faulty::*;

@@ -29,7 +29,6 @@ pub(super) enum Fence {
 
 impl Bucket {
     /// Returns a handle that changes the bucket only while `cluster` owns it.
-    #[doc(hidden)]
     pub fn fenced(mut self, cluster: &str) -> Self {
         let (cluster, lease_end) = (cluster.to_owned(), Instant::now().into());
         self.fence =
@@ -38,20 +37,17 @@ impl Bucket {
     }
 
     /// Returns a handle that changes nothing.
-    #[doc(hidden)]
     pub fn read_only(mut self) -> Self {
         self.fence = Some(Fence::Reader.into());
         self
     }
 
-    #[doc(hidden)]
     pub fn is_read_only(&self) -> bool {
         matches!(self.fence.as_deref(), Some(Fence::Reader))
     }
 
     /// Waits until the former owner begins no more writes. The marker stays, or that cluster could claim it again.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn depose(&self, cluster: &str) -> Result<(), Error> {
         // An owner may have got a copy without a take-over. A cluster that is recovered onto one has never owned it.
         if self.owner().await?.is_some_and(|owner| Marker::parse(&owner) == Marker::Cluster(cluster)) {
@@ -63,7 +59,6 @@ impl Bucket {
     }
 
     /// Resolves once a read of the marker has shown a take-over.
-    #[doc(hidden)]
     pub async fn taken_over(&self) {
         match self.fence.as_deref() {
             Some(Fence::Owner { deposed, .. }) => *deposed.wait().await,
@@ -72,7 +67,6 @@ impl Bucket {
     }
 
     /// Resolves once a read of the marker since the last call has shown a restored copy.
-    #[doc(hidden)]
     pub async fn found_copy(&self) {
         match self.fence.as_deref() {
             Some(Fence::Owner { found_copy, .. }) => found_copy.notified().await,

@@ -50,7 +50,6 @@ impl FetchStats {
     }
 
     /// Adds reads that were counted separately.
-    #[doc(hidden)]
     pub fn add(&self, totals: FetchTotals) {
         self.requests.fetch_add(totals.requests, Ordering::Relaxed);
         self.bytes.fetch_add(totals.bytes, Ordering::Relaxed);

@@ -270,6 +270,3 @@ impl ObjectDeleter<'_> {
 fn is_older_than(then_ms: i64, now_ms: i64, grace: Duration) -> bool {
     now_ms.saturating_sub(then_ms) > grace.as_millis() as i64
 }
-
-#[doc(hidden)]
-pub use crate::store::compat::in_gc::*;

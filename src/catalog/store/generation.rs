@@ -109,13 +109,11 @@ fn owner_key(cluster: &str) -> Path {
 
 impl Bucket {
     /// `None` if the bucket is an original.
-    #[doc(hidden)]
     pub async fn generation(&self) -> Result<Option<Generation>, Error> {
         self.get_json(GENERATION).await
     }
 
     /// Records that `cluster` is an owner of this generation. Does nothing in an original.
-    #[doc(hidden)]
     pub async fn join_generation(&self, cluster: &str) -> Result<(), Error> {
         match self.get_if_exists(&Path::from(GENERATION)).await? {
             Some(generation) => self.put(&owner_key(cluster), generation).await,
@@ -124,14 +122,12 @@ impl Bucket {
     }
 
     /// The last generation of this bucket that `cluster` has owned, unless that was the original.
-    #[doc(hidden)]
     pub async fn generation_of(&self, cluster: &str) -> Result<Option<Generation>, Error> {
         self.get_json(owner_key(cluster).as_ref()).await
     }
 
     /// Like [`Self::diverged_from`], for a `cluster` that ran on `copy`. That may stem from this bucket of `owner`.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn diverged_from_copy(
         &self,
         owner: &str,
@@ -147,7 +143,6 @@ impl Bucket {
 
     /// `None` unless this is a copy that `cluster` has never owned.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn diverged_from(&self, cluster: &str) -> Result<Option<Divergence>, Error> {
         let Some(current) = self.generation().await? else { return Ok(None) };
         let owned = self.generation_of(cluster).await?;
@@ -156,14 +151,12 @@ impl Bucket {
         Ok(is_foreign.then_some(Divergence { restored: current.tables, has_made_backup }))
     }
 
-    #[doc(hidden)]
     pub async fn get_json<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, Error> {
         let key = Path::from(key);
         let bytes = self.get_if_exists(&key).await?;
         bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(|e| Error::corrupt(&key, e))).transpose()
     }
 
-    #[doc(hidden)]
     pub async fn put_json(&self, key: &str, value: &(impl Serialize + Sync)) -> Result<(), Error> {
         let key = Path::from(key);
         let bytes = serde_json::to_vec(value).map_err(|e| Error::corrupt(&key, e))?;

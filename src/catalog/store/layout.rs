@@ -41,14 +41,12 @@ pub fn parse_kind(name: &str) -> Option<FileKind> {
 }
 
 /// Like [`kind_name`], for postings too.
-#[doc(hidden)]
 pub fn stored_kind_name(resolution: &str, kind: StoredKind) -> String {
     let has_prefix = resolution == HOURLY && !matches!(kind.data(), Some(FileKind::Hours | FileKind::HourTimelines));
     format!("{}{kind}", if has_prefix { ROLLUP_PREFIX } else { "" })
 }
 
 /// The inverse of [`stored_kind_name`].
-#[doc(hidden)]
 pub fn parse_stored_kind(name: &str) -> Option<StoredKind> {
     StoredKind::parse(name.strip_prefix(ROLLUP_PREFIX).unwrap_or(name))
 }
@@ -69,12 +67,10 @@ pub(crate) const DRILL: &str = "_metrolith/drill";
 pub(crate) const BACKUP_OF: &str = "backup-of-";
 
 /// Key of the object that tells which backup the bucket was restored from.
-#[doc(hidden)]
 pub const GENERATION: &str = "_metrolith/generation";
 /// Directory with an object for each cluster that has owned a restored bucket.
 pub(crate) const GENERATION_OWNERS: &str = "_metrolith/owners";
 /// Key of the object with the times of the latest backups.
-#[doc(hidden)]
 pub const BACKUP_TIMES: &str = "_metrolith/backup-times";
 
 /// Precedes a copy's id in the owner marker while a backup is being copied.
@@ -175,7 +171,6 @@ pub(crate) fn register() -> Path {
 }
 
 /// Key of the object that registers a table.
-#[doc(hidden)]
 pub fn register_entry(dir: &TableDir) -> Path {
     std::iter::once(PathPart::from(METADATA_DIR)).chain(table(dir).parts()).collect()
 }
@@ -196,24 +191,20 @@ pub(crate) fn trash(dir: &TableDir) -> Path {
 }
 
 /// Directory of the bags of the delete with this version.
-#[doc(hidden)]
 pub fn bags(dir: &TableDir, delete: u64) -> Path {
     trash(dir).join(format!("{delete:08}"))
 }
 
 /// Key of a bag from the shard with this Raft group.
-#[doc(hidden)]
 pub fn bag(dir: &TableDir, delete: u64, group: u64, content: &[u8]) -> Path {
     bags(dir, delete).join(format!("{group}-{:016x}", xxh3_64(content)))
 }
 
 /// The Raft group in the key of a bag.
-#[doc(hidden)]
 pub fn group_of_bag(key: &Path) -> Option<u64> {
     key.filename()?.split_once('-')?.0.parse().ok()
 }
 
-#[doc(hidden)]
 pub fn is_key_of_bag(key: &Path, content: &[u8]) -> bool {
     key.filename().is_some_and(|name| name.ends_with(&format!("-{:016x}", xxh3_64(content))))
 }
@@ -357,19 +348,16 @@ pub fn delete_app_id(tenant: &TenantId) -> String {
 }
 
 /// The transaction id of the commits that undo others. The sequence number is their version.
-#[doc(hidden)]
 pub fn restore_app_id(tenant: &TenantId) -> String {
     format!("restore-{tenant}")
 }
 
 /// The transaction id of the commit that ends the undo of a delete. It tells of the undo without a read of the log.
-#[doc(hidden)]
 pub fn undone_app_id(tenant: &TenantId, delete: u64) -> String {
     format!("{}/{delete}", restore_app_id(tenant))
 }
 
 /// The transaction id of the commits that give up lost files. The sequence number is their version.
-#[doc(hidden)]
 pub fn loss_app_id(tenant: &TenantId) -> String {
     format!("{LOSS_APP_PREFIX}{tenant}")
 }
@@ -442,9 +430,6 @@ pub fn parse_flush_app_id(app: &str) -> Option<(Epoch, ShardId)> {
     let (epoch, shard) = app.strip_prefix("shard-")?.split_once('-')?;
     Some((Epoch(epoch.parse().ok()?), ShardId(shard.parse().ok()?)))
 }
-
-#[doc(hidden)]
-pub use crate::store::compat::in_layout::*;
 
 #[cfg(test)]
 mod tests {

@@ -18,40 +18,29 @@
 //!
 //! *Not here:* ordering commits (`meta`), the contents of data files (`block`).
 
-#[doc(hidden)]
 pub mod bucket;
-#[doc(hidden)]
 pub mod cache;
 pub mod catalog;
 mod clock;
 mod cloud;
-mod compat;
 mod credentials;
 mod drill;
 pub mod error;
-#[doc(hidden)]
 pub mod fail_fast;
-#[doc(hidden)]
 pub mod faulty;
 mod fence;
-#[doc(hidden)]
 pub mod fetch_stats;
-#[doc(hidden)]
 pub mod gc;
-#[doc(hidden)]
 pub mod generation;
 mod hedging;
 pub mod layout;
-#[doc(hidden)]
 pub mod metrics;
 mod mounted;
 mod outage;
 mod owner;
 mod policies;
 mod register;
-#[doc(hidden)]
 pub mod relocation;
-#[doc(hidden)]
 pub mod staged;
 mod transport;
 mod versioning;
@@ -60,12 +49,7 @@ pub use bucket::{Bucket, ConditionalPut};
 pub use cache::{CacheConfig, CachedStore};
 pub use catalog::{AddFile, RemoveFile, TableSnapshot, Tables};
 pub use error::Error;
-#[doc(hidden)]
 pub use fence::DEPOSED;
 pub use fetch_stats::FetchStats;
 pub use metrics::Metrics;
-#[doc(hidden)]
 pub use policies::InArchiveTier;
-
-#[doc(hidden)]
-pub use compat::in_store::*;

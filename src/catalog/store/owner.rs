@@ -22,7 +22,6 @@ impl Bucket {
         Ok(Some(id.trim().to_owned()))
     }
 
-    #[doc(hidden)]
     pub async fn set_owner(&self, owner: &str) -> Result<(), Error> {
         self.put(&layout::OWNER.into(), format!("{owner}\n").into()).await
     }

@@ -17,12 +17,10 @@ use super::layout::{self, TableDir};
 use crate::model::cold::CollectTree;
 
 impl Bucket {
-    #[doc(hidden)]
     pub async fn register_table(&self, dir: &TableDir) -> Result<(), Error> {
         self.put(&layout::register_entry(dir), Bytes::new()).await
     }
 
-    #[doc(hidden)]
     pub async fn registered_tables(&self) -> Result<BTreeSet<TableDir>, Error> {
         let objects: Vec<_> = self.list(&layout::register(), None).try_collect().await?;
         Ok(objects.iter().filter_map(|object| layout::parse_register_entry(&object.location)).collect_tree())

@@ -23,7 +23,6 @@ const DATA_DIR_CONTENTS: [&str; 2] = ["node.json", "raft"];
 
 impl Bucket {
     /// Makes all handles of this bucket use the location to which it has moved.
-    #[doc(hidden)]
     pub fn follow(&self, url: &str) -> Result<(), Error> {
         let invalid_url = |reason: String| Error::Url { url: url.to_owned(), reason };
         let (store, dir) =

@@ -69,9 +69,6 @@ fn modified_ms(entry: &DirEntry) -> io::Result<i64> {
     Ok(since_epoch.as_millis() as i64)
 }
 
-#[doc(hidden)]
-pub use crate::store::compat::in_staged::*;
-
 #[cfg(test)]
 mod tests {
     use object_store::{ObjectStoreExt, path};

@@ -57,7 +57,6 @@ impl Versioning {
 
 impl Bucket {
     /// As far as the writes of this process have shown.
-    #[doc(hidden)]
     pub fn is_versioned(&self) -> bool {
         self.versioning.is_on.load(Ordering::Relaxed)
     }
@@ -72,7 +71,6 @@ impl Bucket {
 
     /// Succeeds if a lifecycle rule is seen that removes all old versions. Otherwise it says why none is.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn find_version_expiry(&self) -> Result<(), String> {
         let rules = self.versioning.rules.as_ref().ok_or("this store does not show its lifecycle rules to nodes")?;
         let text = rules.read().await.map_err(|reason| format!("its lifecycle rules cannot be read: {reason}"))?;
@@ -85,7 +83,6 @@ impl Bucket {
 
     /// Describes a lifecycle rule that deletes files which are in use, if one can be seen.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn find_object_expiry(&self) -> Option<String> {
         let rules = self.versioning.rules.as_ref()?;
         let text = rules.read().await;

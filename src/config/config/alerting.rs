@@ -68,7 +68,6 @@ impl Alerting {
 
 impl Alertmanagers {
     /// Whether the entry names any address, or a way to find some.
-    #[doc(hidden)]
     pub fn has_targets(&self) -> bool {
         self.sources().iter().any(|source| match source {
             SourceConfig::Static(lists) => lists.iter().any(|list| !list.targets.is_empty()),

@@ -30,12 +30,10 @@ section! {
 }
 
 impl Alertmanager {
-    #[doc(hidden)]
     pub fn is_on(&self) -> bool {
         self.enabled || self.file().is_some()
     }
 
-    #[doc(hidden)]
     pub fn file(&self) -> Option<&Path> {
         (!self.config_file.is_empty()).then(|| Path::new(&self.config_file))
     }
@@ -43,7 +41,7 @@ impl Alertmanager {
 
 /// IP networks. A single address is a network of its own.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Networks(#[doc(hidden)] pub Vec<IpNet>);
+pub struct Networks(pub Vec<IpNet>);
 
 impl SettingValue for Networks {
     fn set(&mut self, text: &str) -> Result<(), String> {

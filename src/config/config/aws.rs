@@ -5,7 +5,6 @@
 mod profile;
 
 use super::http::Secret;
-#[doc(hidden)]
 pub use profile::{AwsKeys, Profile, check_named_role};
 
 /// An empty value is not set.
@@ -23,12 +22,10 @@ pub struct AwsLogin {
 
 impl AwsLogin {
     /// Whether the credentials or the region come from the node's files, environment or role.
-    #[doc(hidden)]
     pub fn uses_the_node(&self) -> bool {
         self.access_key.is_empty() || self.region.is_empty() || !self.profile.is_empty()
     }
 
-    #[doc(hidden)]
     pub fn validate(&self) -> Result<(), String> {
         if self.access_key.is_empty() != self.secret_key.0.is_empty() {
             return Err("access_key and secret_key must be set together".into());

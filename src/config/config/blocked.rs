@@ -17,9 +17,7 @@ use crate::promql::{ParseOptions, parse};
 pub struct BlockedQuery {
     pattern: String,
     regex: bool,
-    #[doc(hidden)]
     pub reason: String,
-    #[doc(hidden)]
     pub expires_at: Option<String>,
     unaligned_range_queries: bool,
     time_range_longer_than: Option<String>,
@@ -69,7 +67,6 @@ impl Item for BlockedQuery {
 
 impl BlockedQuery {
     /// `grid` is that of a range query.
-    #[doc(hidden)]
     pub fn blocks(&self, spellings: [&str; 2], grid: Option<StepGrid>, now_ms: i64) -> bool {
         let Some(Parsed { text, until_ms, range_ms, step_ms }) = &self.parsed else { return false };
         now_ms < *until_ms

@@ -44,7 +44,6 @@ impl LoadedConfig {
     }
 
     /// Like [`Self::fit_into`]. With `may_grow`, the defaults also fill what the explicit settings leave.
-    #[doc(hidden)]
     pub fn scale_defaults(&mut self, memory_bytes: u64, may_grow: bool) -> Vec<(&'static str, String)> {
         let config = &mut self.config;
         // A node-wide limit must not drop below the limit for one query or one request body; `validate` requires this.

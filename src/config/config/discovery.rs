@@ -18,7 +18,6 @@ use super::http::{Expandable, Secret, without_login};
 use super::inline::{expand_http, with_defaults, with_http_config};
 use crate::model::cold::CollectTree;
 pub use machines::{DockerConfig, Ec2Config};
-#[doc(hidden)]
 pub use machines::{Filter, SwarmConfig, SwarmRole};
 
 /// One source of targets.
@@ -32,9 +31,7 @@ pub enum SourceConfig {
     Consul(Box<ConsulConfig>),
     Docker(Box<DockerConfig>),
     Ec2(Box<Ec2Config>),
-    #[doc(hidden)]
     Swarm(Box<SwarmConfig>),
-    #[doc(hidden)]
     Prometheus(Box<PrometheusSdConfig>),
 }
 
@@ -73,7 +70,7 @@ with_http_config! {
 
 with_http_config! {
     /// The targets that a Prometheus has discovered for one of its jobs, and drops.
-    #[doc(hidden)] pub struct PrometheusSdConfig {
+    pub struct PrometheusSdConfig {
         /// The URL below which `/api/v1` lies.
         pub url: Secret,
         pub job: String,
@@ -284,7 +281,6 @@ impl HttpSdConfig {
     }
 
     /// The URL as it was written, unless it has a login.
-    #[doc(hidden)]
     pub fn shown_url(&self) -> String {
         let with_login = self.url().ok().filter(|url| url.authority().contains('@'));
         with_login
@@ -302,13 +298,11 @@ impl PrometheusSdConfig {
 }
 
 impl KubernetesConfig {
-    #[doc(hidden)]
     pub fn role(&self) -> Result<KubernetesRole, String> {
         self.role.ok_or_else(|| "role is required: node, pod, service, endpoints, endpointslice or ingress".into())
     }
 
     /// Without a scheme, `api_server` uses TLS if there are settings for it, as in Kubernetes' own client.
-    #[doc(hidden)]
     pub fn api_url(&self) -> Result<Url, String> {
         let scheme = if self.tls_config == Default::default() { "http" } else { "https" };
         server_url(scheme, &self.api_server.0)
@@ -355,7 +349,6 @@ impl KubernetesRole {
 
 impl ConsulConfig {
     /// The URL below which `/v1` lies.
-    #[doc(hidden)]
     pub fn url(&self) -> Result<Url, String> {
         let url = server_url(&self.scheme, &self.server.0);
         let mut url = url.ok_or("server: expected host:port, and the scheme http or https")?;
@@ -365,7 +358,6 @@ impl ConsulConfig {
         Ok(url)
     }
 
-    #[doc(hidden)]
     pub fn has_login(&self) -> bool {
         !self.username.is_empty() || !self.password.0.is_empty()
     }

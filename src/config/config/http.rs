@@ -58,7 +58,7 @@ pub struct HttpConfig {
 
 with_http_config! {
     /// `http_config` as a section of its own, as receivers have it.
-    #[doc(hidden)] pub struct HttpSection {}
+    pub struct HttpSection {}
 }
 
 impl HttpSection {
@@ -220,7 +220,6 @@ impl HttpConfig {
 }
 
 impl OAuth2 {
-    #[doc(hidden)]
     pub fn proxy(&self) -> ProxyConfig {
         ProxyConfig {
             url: self.proxy_url.clone(),
@@ -244,25 +243,21 @@ impl OAuth2 {
 }
 
 impl TlsConfig {
-    #[doc(hidden)]
     pub fn files_mut(&mut self) -> Vec<&mut PathBuf> {
         let mut values = Expandable::default();
         values.tls(self);
         values.files
     }
 
-    #[doc(hidden)]
     pub fn allows(&self, version: TlsVersion) -> bool {
         self.min_version.is_none_or(|min| min <= version) && self.max_version.is_none_or(|max| version <= max)
     }
 
     /// Whether there is a client certificate without a key, or a key without a certificate.
-    #[doc(hidden)]
     pub fn has_half_a_pair(&self) -> bool {
         (self.cert.is_empty() && self.cert_file.is_none()) != (self.key.0.is_empty() && self.key_file.is_none())
     }
 
-    #[doc(hidden)]
     pub fn validate_pair(&self) -> Result<(), String> {
         if self.has_half_a_pair() {
             return Err("a client certificate needs both cert or cert_file, and key or key_file".into());
@@ -270,7 +265,6 @@ impl TlsConfig {
         Ok(())
     }
 
-    #[doc(hidden)]
     pub fn validate(&self) -> Result<(), String> {
         one_source("ca", &self.ca, &self.ca_file)?;
         one_source("cert", &self.cert, &self.cert_file)?;

@@ -55,7 +55,7 @@ macro_rules! with_http_config {
         }
 
         impl $name {
-            #[doc(hidden)] pub fn http_config(&self) -> $crate::config::http::HttpConfig {
+            pub fn http_config(&self) -> $crate::config::http::HttpConfig {
                 $crate::config::http::HttpConfig {
                     basic_auth: self.basic_auth.clone(),
                     authorization: self.authorization.clone(),
@@ -93,14 +93,14 @@ macro_rules! with_discovery {
                 pub consul_sd_configs: Vec<$crate::config::discovery::ConsulConfig>,
                 pub docker_sd_configs: Vec<$crate::config::discovery::DockerConfig>,
                 pub ec2_sd_configs: Vec<$crate::config::discovery::Ec2Config>,
-                #[doc(hidden)] pub dockerswarm_sd_configs: Vec<$crate::config::discovery::SwarmConfig>,
-                #[doc(hidden)] pub prometheus_sd_configs: Vec<$crate::config::discovery::PrometheusSdConfig>,
+                pub dockerswarm_sd_configs: Vec<$crate::config::discovery::SwarmConfig>,
+                pub prometheus_sd_configs: Vec<$crate::config::discovery::PrometheusSdConfig>,
             }
         }
 
         impl $name {
             /// The sources of targets. All static lists are one, which comes first.
-            #[doc(hidden)] pub fn sources(&self) -> Vec<$crate::config::discovery::SourceConfig> {
+            pub fn sources(&self) -> Vec<$crate::config::discovery::SourceConfig> {
                 use $crate::config::discovery::SourceConfig;
                 let mut sources = Vec::new();
                 if !self.static_configs.is_empty() {

@@ -112,9 +112,7 @@ impl Item for String {
 #[serde(deny_unknown_fields)]
 pub struct LabelSetLimit {
     #[serde(default)]
-    #[doc(hidden)]
     pub label_set: BTreeMap<String, String>,
-    #[doc(hidden)]
     pub limits: SeriesLimit,
 }
 
@@ -135,24 +133,20 @@ impl Item for LabelSetLimit {
 pub const TENANT_LABEL: &str = "__meta_tenant_id";
 
 impl Limits {
-    #[doc(hidden)]
     pub fn has_shaping(&self) -> bool {
         !(self.metric_relabel_configs.is_empty() && self.drop_labels.is_empty())
     }
 
-    #[doc(hidden)]
     pub fn has_group_limits(&self) -> bool {
         self.max_global_series_per_metric > 0 || !self.limits_per_label_set.is_empty()
     }
 
     /// `metric_relabel_configs` and `drop_labels` as one list. As in Mimir, the former see the tenant in a label.
-    #[doc(hidden)]
     pub fn shaping_rules(&self, tenant: &TenantId) -> Vec<Relabel> {
         self.rules_ending_with(tenant, removal_of(TENANT_LABEL))
     }
 
     /// Like [`Self::shaping_rules`], but a series that they move keeps its new tenant in [`TENANT_LABEL`].
-    #[doc(hidden)]
     pub fn moving_rules(&self, tenant: &TenantId) -> Vec<Relabel> {
         let remove_own = Relabel {
             source_labels: vec![TENANT_LABEL.into()],
@@ -178,7 +172,6 @@ impl Limits {
     }
 
     /// `drop_labels` as rules.
-    #[doc(hidden)]
     pub fn dropping_rules(&self) -> Vec<Relabel> {
         self.drop_labels.iter().map(|name| removal_of(name)).collect()
     }

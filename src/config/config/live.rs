@@ -99,7 +99,6 @@ impl LiveConfig {
     }
 
     /// Like [`Self::new`], for a node that has the process to itself, and so can measure its memory.
-    #[doc(hidden)]
     pub fn within(memory: Memory, loaded: LoadedConfig, loader: ConfigLoader, set_log_level: SetLogLevel) -> Self {
         let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded, 0)));
         let (update_lock, prepare_alerting, reloads) = (Mutex::new(()), OnceLock::new(), watch::Sender::new(()));
@@ -120,37 +119,31 @@ impl LiveConfig {
     }
 
     /// The budget that enforces `memory_limit_bytes`.
-    #[doc(hidden)]
     pub fn memory(&self) -> &Memory {
         &self.0.memory
     }
 
     /// Signals each later reload, once [`Self::reloaded`] returns its result.
-    #[doc(hidden)]
     pub fn reloads(&self) -> watch::Receiver<()> {
         self.0.reloads.subscribe()
     }
 
     /// The configuration with all reloads applied, but without the limits from the admin API.
-    #[doc(hidden)]
     pub fn reloaded(&self) -> Arc<LoadedConfig> {
         Arc::clone(&self.0.current.load().loaded)
     }
 
     /// The scrape jobs in force.
-    #[doc(hidden)]
     pub fn jobs(&self) -> Arc<Jobs> {
         Arc::clone(&self.0.jobs.borrow())
     }
 
     /// Signals each later change of [`Self::jobs`], and each reload.
-    #[doc(hidden)]
     pub fn job_changes(&self) -> watch::Receiver<Arc<Jobs>> {
         self.0.jobs.subscribe()
     }
 
     /// Returns whether the jobs have changed.
-    #[doc(hidden)]
     pub fn update_jobs(&self, update: impl FnOnce(&Jobs) -> Jobs) -> bool {
         self.0.jobs.send_if_modified(|jobs| {
             let updated = Arc::new(update(jobs));
@@ -169,7 +162,6 @@ impl LiveConfig {
     }
 
     /// The default query offset of a tenant's rule groups, if one is set. An explicit `0s` counts as set.
-    #[doc(hidden)]
     pub fn rule_query_offset_of(&self, tenant: &TenantId) -> Option<Duration> {
         let current = self.0.current.load();
         let global = current.loaded.config.rule_query_offset;
@@ -178,40 +170,33 @@ impl LiveConfig {
     }
 
     /// `query.lookback_delta`.
-    #[doc(hidden)]
     pub fn lookback_ms(&self) -> i64 {
         self.query.lookback_delta.as_millis() as i64
     }
 
     /// Whether the tenant stands for other servers.
-    #[doc(hidden)]
     pub fn is_remote(&self, tenant: &TenantId) -> bool {
         self.0.current.load().loaded.config.scraping.remote_read.replicas.contains_key(tenant)
     }
 
-    #[doc(hidden)]
     pub fn has_secondaries(&self, tenant: &TenantId) -> bool {
         self.0.current.load().loaded.config.scraping.remote_read.secondaries.contains_key(tenant)
     }
 
     /// Whether a query of the tenant, which may be a union, may ask another server.
-    #[doc(hidden)]
     pub fn reads_servers(&self, tenant: &TenantId) -> bool {
         let has_entries = self.0.current.load().loaded.config.scraping.remote_read.entries().next().is_some();
         has_entries && tenant.members().iter().any(|member| self.is_remote(member) || self.has_secondaries(member))
     }
 
-    #[doc(hidden)]
     pub fn remote_tenants(&self) -> Vec<TenantId> {
         self.reloaded().config.scraping.remote_read.replicas.keys().cloned().collect()
     }
 
-    #[doc(hidden)]
     pub fn sent_of(&self, tenant: &TenantId) -> Option<Sent> {
         self.0.current.load().loaded.config.scraping.remote_write.sent_of(tenant.as_str())
     }
 
-    #[doc(hidden)]
     pub fn limit_layers(&self, tenant: &TenantId) -> LimitLayers {
         let current = self.0.current.load();
         LimitLayers {
@@ -224,7 +209,6 @@ impl LiveConfig {
 
     /// Replaces the limits from the admin API. Calls `newest` under a lock, so that a slow caller cannot restore older
     /// ones.
-    #[doc(hidden)]
     pub fn set_api_limits(&self, newest: impl FnOnce() -> Arc<ApiLimits>) {
         let _updating = self.0.update_lock.lock();
         let (current, api_limits) = (self.0.current.load_full(), newest());
@@ -234,7 +218,6 @@ impl LiveConfig {
     }
 
     /// Like [`Self::set_api_limits`], for the number to which series limits rise where none is set.
-    #[doc(hidden)]
     pub fn set_series_capacity(&self, newest: impl FnOnce() -> u64) {
         let _updating = self.0.update_lock.lock();
         let (current, series) = (self.0.current.load_full(), newest());
@@ -280,7 +263,6 @@ impl LiveConfig {
     }
 
     /// A short text that is equal on nodes with equal `limits` and `overrides`.
-    #[doc(hidden)]
     pub fn overrides_summary(&self) -> String {
         let current = self.0.current.load_full();
         match current.overrides.len() {
@@ -300,12 +282,10 @@ impl LiveConfig {
     }
 
     /// Tells from which file the loader reads. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn set_file(&self, path: &Path) {
         self.0.file.get_or_init(|| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
     }
 
-    #[doc(hidden)]
     pub fn file(&self) -> Option<&Path> {
         self.0.file.get().map(PathBuf::as_path)
     }
@@ -321,7 +301,6 @@ impl LiveConfig {
     }
 
     /// Adds the notifier to each reload. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn on_alerting_reload(&self, prepare: PrepareAlerting) {
         self.0.prepare_alerting.get_or_init(|| prepare);
     }

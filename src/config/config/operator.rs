@@ -47,7 +47,6 @@ pub const KINDS: [&str; 5] = ["ServiceMonitor", "PodMonitor", "Probe", "ScrapeCo
 
 impl Operator {
     /// The selectors of a kind's objects and of their namespaces; `None` if the kind is not read.
-    #[doc(hidden)]
     pub fn selectors_of(&self, plural: &str) -> Option<[String; 2]> {
         let (all, kind) = (KindSelection::default(), plural.trim_end_matches('s'));
         let listed = self.kinds.iter().find(|listed| listed.kind.eq_ignore_ascii_case(kind));
@@ -77,22 +76,14 @@ impl Item for KindSelection {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct ScrapeClass {
-    #[doc(hidden)]
     pub name: String,
     #[serde(rename = "default")]
-    #[doc(hidden)]
     pub is_default: bool,
-    #[doc(hidden)]
     pub fallback_scrape_protocol: Value,
-    #[doc(hidden)]
     pub tls_config: Map<String, Value>,
-    #[doc(hidden)]
     pub authorization: Value,
-    #[doc(hidden)]
     pub relabelings: Vec<Value>,
-    #[doc(hidden)]
     pub metric_relabelings: Vec<Value>,
-    #[doc(hidden)]
     pub attach_metadata: Value,
 }
 
@@ -104,7 +95,7 @@ impl Item for ScrapeClass {
 
 /// A namespace and a name, or nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ObjectName(#[doc(hidden)] pub Option<(String, String)>);
+pub struct ObjectName(pub Option<(String, String)>);
 
 impl SettingValue for ObjectName {
     fn set(&mut self, text: &str) -> Result<(), String> {

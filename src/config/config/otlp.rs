@@ -9,27 +9,27 @@ use super::inline::with_defaults;
 with_defaults! {
     /// The `otlp` section.
     pub struct Otlp {
-        #[doc(hidden)] pub translation_strategy: TranslationStrategy = TranslationStrategy::UnderscoreEscapingWithSuffixes,
+        pub translation_strategy: TranslationStrategy = TranslationStrategy::UnderscoreEscapingWithSuffixes,
         /// Resource attributes that become labels of every series.
         #[serde(deserialize_with = "attribute_names")]
-        #[doc(hidden)] pub promote_resource_attributes: Vec<String>,
-        #[doc(hidden)] pub promote_all_resource_attributes: bool,
+        pub promote_resource_attributes: Vec<String>,
+        pub promote_all_resource_attributes: bool,
         /// Exceptions to `promote_all_resource_attributes`.
         #[serde(deserialize_with = "attribute_names")]
-        #[doc(hidden)] pub ignore_resource_attributes: Vec<String>,
+        pub ignore_resource_attributes: Vec<String>,
         /// The resource attributes that make `instance` where `service.instance.id` is missing. Without any of them,
         /// it is made of the whole resource.
         #[serde(deserialize_with = "attribute_names")]
-        #[doc(hidden)] pub instance_from_attributes: Vec<String>,
+        pub instance_from_attributes: Vec<String>,
         /// Whether `target_info` also has the attributes that `job` and `instance` are made of.
-        #[doc(hidden)] pub keep_identifying_resource_attributes: bool,
+        pub keep_identifying_resource_attributes: bool,
         /// Whether series get `otel_scope_*` labels. `None` means yes, once all nodes of the cluster would add them.
-        #[doc(hidden)] pub promote_scope_metadata: Option<bool>,
+        pub promote_scope_metadata: Option<bool>,
         /// Whether histograms with explicit bounds become native histograms with custom buckets.
-        #[doc(hidden)] pub convert_histograms_to_nhcb: bool,
+        pub convert_histograms_to_nhcb: bool,
         /// Whether a label name that begins with a single underscore gets the prefix `key`.
-        #[doc(hidden)] pub label_name_underscore_sanitization: bool = true,
-        #[doc(hidden)] pub label_name_preserve_multiple_underscores: bool = true,
+        pub label_name_underscore_sanitization: bool = true,
+        pub label_name_preserve_multiple_underscores: bool = true,
     }
 }
 
@@ -50,7 +50,6 @@ impl TranslationStrategy {
 
 impl Otlp {
     /// Whether a resource attribute becomes a label of every series.
-    #[doc(hidden)]
     pub fn promotes(&self, attribute: &str) -> bool {
         match self.promote_all_resource_attributes {
             true => !self.ignore_resource_attributes.iter().any(|name| name == attribute),

@@ -84,7 +84,6 @@ pub enum RelabelAction {
 }
 
 impl RelabelAction {
-    #[doc(hidden)]
     pub fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
@@ -92,14 +91,12 @@ impl RelabelAction {
 
 impl Relabel {
     /// Whether the rule does more than keep or drop whole series.
-    #[doc(hidden)]
     pub fn changes_labels(&self) -> bool {
         use RelabelAction::{Drop, DropEqual, Keep, KeepEqual};
         !matches!(self.action, Keep | Drop | KeepEqual | DropEqual)
     }
 
     /// Validates strictly. An error names the rule.
-    #[doc(hidden)]
     pub fn validate_all(rules: &[Self], names: NameScheme) -> Result<(), String> {
         rules
             .iter()
@@ -109,7 +106,6 @@ impl Relabel {
 
     /// Also rejects, as Prometheus does, what earlier releases accepted in `alerting`: invalid names, and fields that
     /// the action ignores.
-    #[doc(hidden)]
     pub fn validate_strictly(&self, names: NameScheme) -> Result<(), String> {
         use RelabelAction as Action;
         if let Some(reason) = self.validation_error() {

@@ -33,7 +33,7 @@ pub struct RemoteRead {
 }
 
 with_http_config! {
-    #[doc(hidden)] pub struct ServerConfig {
+    pub struct ServerConfig {
         pub url: Secret,
         pub name: String,
         /// Empty for a secondary.

@@ -150,14 +150,12 @@ impl Limits {
     }
 
     /// Each rule's selector with the time for which anything of its series is kept, and last `None` for all others.
-    #[doc(hidden)]
     pub fn keeps_by_selector(&self) -> impl Iterator<Item = (Option<&str>, i64)> {
         let selectors = self.retention_rules.0.iter().map(|rule| Some(rule.selector.as_str())).chain([None]);
         selectors.zip(self.periods().map(|periods| keep_of(periods, true)))
     }
 
     /// The matchers of all retention rules.
-    #[doc(hidden)]
     pub fn retention_matchers(&self) -> impl Iterator<Item = &Matcher> {
         self.retention_rules.0.iter().flat_map(|rule| &rule.matchers)
     }
@@ -179,11 +177,6 @@ impl Limits {
     /// do.
     pub fn retention_ms(&self) -> Option<i64> {
         self.longest_keep_ms(true)
-    }
-
-    /// Whether series differ in their retention.
-    pub fn has_retention_rules(&self) -> bool {
-        !self.retention_rules.0.is_empty()
     }
 
     /// Whether any samples expire.
@@ -210,7 +203,6 @@ impl Limits {
     }
 
     /// The item of [`Self::keeps_by_selector`] that applies to a label set in canonical form.
-    #[doc(hidden)]
     pub fn keep_of_series(&self, canonical: &str) -> (Option<&str>, i64) {
         let rules = &self.retention_rules.0;
         let at = rules.iter().position(|rule| all_match(&rule.matchers, canonical)).unwrap_or(rules.len());

@@ -41,31 +41,25 @@ impl Role {
 pub struct RoleSet(u8);
 
 impl RoleSet {
-    #[doc(hidden)]
     pub const ALL: Self = Self((1 << Role::ALL.len()) - 1);
 
     /// Skips unknown names, which a later release may announce.
-    #[doc(hidden)]
     pub fn of_names<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         names.into_iter().filter_map(Role::named).fold(Self(0), Self::with)
     }
 
-    #[doc(hidden)]
     pub fn has(self, role: Role) -> bool {
         self.with(role) == self
     }
 
-    #[doc(hidden)]
     pub fn is_stateless(self) -> bool {
         !self.has(Role::Ingest)
     }
 
-    #[doc(hidden)]
     pub fn with(self, role: Role) -> Self {
         Self(self.0 | (1 << role as u8))
     }
 
-    #[doc(hidden)]
     pub fn names(self) -> Vec<&'static str> {
         Role::ALL.into_iter().filter(|role| self.has(*role)).map(Role::name).collect()
     }

@@ -97,6 +97,3 @@ macro_rules! section {
 }
 
 pub(super) use section;
-
-#[doc(hidden)]
-pub use crate::config::compat::in_section::*;

@@ -51,7 +51,7 @@ pub struct RemoteWrite {
 }
 
 with_http_config! {
-    #[doc(hidden)] pub struct DestinationConfig {
+    pub struct DestinationConfig {
         pub url: Secret,
         /// By default, a hash of the URL and of the number of earlier entries with that URL.
         pub name: String,
@@ -79,7 +79,7 @@ with_http_config! {
 }
 
 with_defaults! {
-    #[doc(hidden)] pub struct QueueConfig {
+    pub struct QueueConfig {
         /// The requests that a node has in flight.
         pub max_shards: u16 = 50,
         pub max_samples_per_send: usize = 2000,
@@ -101,7 +101,7 @@ with_defaults! {
 }
 
 with_defaults! {
-    #[doc(hidden)] pub struct MetadataConfig {
+    pub struct MetadataConfig {
         pub send: bool = true,
         #[serde(deserialize_with = "duration")]
         pub send_interval: Duration = Duration::from_secs(60),
@@ -110,7 +110,7 @@ with_defaults! {
 }
 
 with_defaults! {
-    #[doc(hidden)] pub struct SigV4 {
+    pub struct SigV4 {
         region: String,
         access_key: String,
         secret_key: Secret,

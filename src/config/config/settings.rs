@@ -309,7 +309,6 @@ section! {
 
 impl Compaction {
     /// The number of jobs that may run at once.
-    #[doc(hidden)]
     pub fn jobs(&self) -> usize {
         let cores = || std::thread::available_parallelism().map_or(1, |cores| cores.get());
         match self.concurrency {

@@ -7,7 +7,6 @@
 use super::Config;
 use crate::model::TenantId;
 
-#[doc(hidden)]
 impl Config {
     /// The tenant that may see the Alertmanager's file, and by default gets the built-in alerts.
     pub fn files_tenant(&self) -> TenantId {

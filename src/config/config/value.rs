@@ -326,9 +326,6 @@ impl Default for Roles {
     }
 }
 
-#[doc(hidden)]
-pub use crate::config::compat::in_value::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

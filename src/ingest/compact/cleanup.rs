@@ -114,7 +114,6 @@ impl Compactor {
     /// Removes a tenant's deleted samples from its blocks without waiting for the next pass. Waits for the parts that
     /// other nodes have taken.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn clean_tombstones(&self, tenant: &TenantId) -> Result<(), CompactError> {
         let mut deadline = None;
         loop {

@@ -120,10 +120,8 @@ pub struct Compactor {
     pub leases: Arc<Leases>,
     pub editor: TableEditor,
     /// Holds the files of new blocks until they are uploaded.
-    #[doc(hidden)]
     pub scratch: Scratch,
     /// Gets the recent blocks that this node writes, if it serves queries.
-    #[doc(hidden)]
     pub cache: Option<CachedStore>,
     /// Completes deletes that some shard has not applied.
     pub deleter: Arc<Deleter>,
@@ -138,7 +136,6 @@ pub struct Compactor {
     /// Unreadable blocks. Missing blocks are skipped until the next pass, and corrupt blocks until the node restarts.
     pub quarantined: Mutex<BTreeMap<BlockName, Kind>>,
     /// Fingerprints of the overlapping pairs of blocks that were found to share no sample.
-    #[doc(hidden)]
     pub without_repeats: Mutex<BTreeMap<TenantId, BTreeSet<u64>>>,
     /// For each tenant whose retention differs on another node: when the mismatch was first seen or last logged.
     pub retention_mismatches: Mutex<BTreeMap<TenantId, Duration>>,
@@ -174,7 +171,6 @@ impl Compactor {
 
     /// Records the time in meta if it holds none. Data that arrives before that would pause retention.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn record_first_time(&self) {
         while self.views.current().time.is_none() {
             if let Err(e) = self.expiry_time().await {
@@ -353,7 +349,6 @@ impl Compactor {
         self.metrics.quarantined.set(damaged as i64);
     }
 
-    #[doc(hidden)]
     pub fn is_quarantined(&self, block: &Block) -> bool {
         self.quarantined.lock().contains_key(&block.name)
     }
@@ -407,6 +402,3 @@ pub(super) async fn write_raw(
     let write = async move { output.write_raw(inputs, &spec).await.map(|()| output) };
     work::offload(write).await.map_err(|_| CompactError::Stopping)?
 }
-
-#[doc(hidden)]
-pub use crate::compact::compat::in_compactor::*;

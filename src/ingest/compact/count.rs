@@ -29,7 +29,6 @@ pub struct Covered {
 impl Compactor {
     /// Leaves out what the block's pending deletes hide. Returns `None` once the monotonic clock reaches `deadline`.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn count_covered(
         &self,
         block: &Arc<Block>,

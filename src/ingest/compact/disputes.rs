@@ -57,7 +57,6 @@ impl Disputes {
 impl Compactor {
     /// Summarises ascending `hours` again. No head may have samples in them (`precedence`).
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn settle(&self, tenant: &TenantId, mut hours: Vec<TimeRange>) -> Result<(), CompactError> {
         let mut failures = 0;
         while !hours.is_empty() {

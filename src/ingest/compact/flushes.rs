@@ -74,7 +74,6 @@ pub(super) fn flush_jobs<'a>(
 impl Compactor {
     /// Follows the tables until dropped.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn merge_flushes(self: Arc<Self>) {
         // The version at which each table was last looked at, and whether that left nothing to do.
         let mut seen: BTreeMap<TenantId, (u64, bool)> = BTreeMap::new();

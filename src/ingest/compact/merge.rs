@@ -211,6 +211,3 @@ impl PartialEq for HeapEntry {
 }
 
 impl Eq for HeapEntry {}
-
-#[doc(hidden)]
-pub use crate::compact::compat::in_merge::*;

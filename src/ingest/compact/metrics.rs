@@ -15,7 +15,6 @@ use crate::telemetry::add::{add, add_in};
 
 #[derive(Debug, Clone)]
 pub struct Metrics {
-    #[doc(hidden)]
     pub compactions: Counter,
     blocks: Counter,
     samples: Counter,
@@ -31,7 +30,6 @@ pub struct Metrics {
     pub(super) rollups: Counter,
     /// Failed compactions, which the next pass retries.
     pub failures: Counter,
-    #[doc(hidden)]
     pub failed_tables: Gauge,
     /// Blocks excluded from compaction because they cannot be read.
     pub quarantined: Gauge,

@@ -65,7 +65,6 @@ pub struct Missing {
 impl Compactor {
     /// Divides sources into few groups that one [`Comparison`] can take, because each reads the table's whole period.
     /// The period of a group is that of its first source. Sources that overlap keep their order.
-    #[doc(hidden)]
     pub fn comparable(&self, sources: &[Arc<Block>]) -> Vec<Vec<Arc<Block>>> {
         let max_sources = (self.division().max_inputs / 2).clamp(1, 128);
         let mut groups: Vec<(TimeRange, Vec<Arc<Block>>)> = Vec::new();
@@ -88,7 +87,6 @@ impl Compactor {
     }
 
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn write_missing(
         &self,
         ingest: &Arc<Ingest>,

@@ -22,12 +22,9 @@
 
 mod cleanup;
 mod commit;
-#[doc(hidden)]
 pub mod compactor;
-mod compat;
 pub mod count;
 pub mod disputes;
-#[doc(hidden)]
 pub mod error;
 pub mod expiry;
 mod flushes;
@@ -36,14 +33,11 @@ mod job;
 #[cfg(test)]
 mod job_tests;
 mod late;
-#[doc(hidden)]
 pub mod merge;
-#[doc(hidden)]
 pub mod metrics;
 pub mod missing;
 mod output;
 mod parts;
-#[doc(hidden)]
 pub mod plan;
 pub mod precedence;
 pub mod repeats;
@@ -61,6 +55,3 @@ pub use error::CompactError;
 pub use metrics::Metrics;
 pub use output::removes;
 pub use scope::times_of;
-
-#[doc(hidden)]
-pub use compat::in_compact::*;

@@ -258,6 +258,3 @@ pub(super) fn fit_one_block(blocks: &[Arc<Block>], division: Division) -> bool {
 pub(super) fn period_start(t: i64, length: i64) -> i64 {
     t.div_euclid(length) * length
 }
-
-#[doc(hidden)]
-pub use crate::compact::compat::in_plan::*;

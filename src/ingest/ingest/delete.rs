@@ -53,7 +53,6 @@ use crate::store::catalog::{Delete, TableChange, delete};
 use crate::store::layout::{DataFile, RAW, delete_app_id};
 
 /// A range ends at most this long after now, so that a delete without an end time does not match future samples.
-#[doc(hidden)]
 pub const MAX_AHEAD_MS: i64 = 600_000;
 /// Limits on a tenant's live deletes, which every node keeps in memory and matches against each block it opens.
 const MAX_LIVE_DELETES: usize = 1000;
@@ -99,7 +98,6 @@ impl Deleter {
 
     /// Like [`Self::delete`]. Returns the version of the delete, unless its range is empty.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn delete_for_undo(&self, tenant: &TenantId, request: &DeleteRequest) -> Result<Option<u64>, Error> {
         let range = self.effective_range(request.range);
         if range.is_empty() {
@@ -118,7 +116,6 @@ impl Deleter {
     }
 
     /// Commits the delete and returns its version.
-    #[doc(hidden)]
     pub async fn register(&self, tenant: &TenantId, selectors: &[String], range: TimeRange) -> Result<u64, Error> {
         let matchers = parse_all(selectors)?;
         for _ in 0..MAX_ATTEMPTS {

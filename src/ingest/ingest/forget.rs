@@ -23,7 +23,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 impl Ingest {
     /// Runs until dropped.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn keep_forgetting(self: Arc<Self>) {
         let (mut hour, mut checked) = (0, BTreeSet::new());
         loop {

@@ -45,9 +45,7 @@ use crate::store::catalog::{AddFile, Block, BlockTags, FileStats, TableChange, T
 use crate::store::layout::{
     BlockOrigin, DataFile, HOURLY, IMPORT_APP_PREFIX, RAW, import_app_id, parse_stored_kind, stored_kind_name,
 };
-#[doc(hidden)]
 pub use metadata::{MetadataByFamily, NewNames};
-#[doc(hidden)]
 pub use stored::{StoredHours, StoredRequest, UncountedSamples};
 
 /// The length of an id in hexadecimal digits.
@@ -80,7 +78,6 @@ impl Registration {
 /// The answer to a registration, or to a request for its state.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[doc(hidden)]
 pub struct RegistrationReply {
     #[serde(flatten)]
     pub registration: Registration,
@@ -113,7 +110,6 @@ pub struct ImportedFile {
 }
 
 /// The registration version of the oldest open import into a table.
-#[doc(hidden)]
 pub fn oldest_open_import(table: &TableSnapshot) -> Option<u64> {
     let imports = table.transactions().iter().filter(|(app, _)| app.starts_with(IMPORT_APP_PREFIX));
     imports.filter(|(_, sequence)| sequence.is_multiple_of(2)).map(|(_, sequence)| sequence / 2).min()
@@ -235,7 +231,6 @@ impl Importer<'_> {
 
     /// Like [`Self::commit`]. Blocks that come from the lost `heads` of an epoch rank right after that epoch's flushes,
     /// so they still win against what was imported or written later.
-    #[doc(hidden)]
     #[metrolith_macros::boxed]
     pub async fn commit_from(&self, heads: Option<Epoch>, blocks: &[ImportedBlock]) -> Result<(), Error> {
         for attempt in 0..MAX_ATTEMPTS {
@@ -265,7 +260,6 @@ impl Importer<'_> {
     }
 
     /// The files that [`Self::commit`] would add; none if the import is done.
-    #[doc(hidden)]
     pub fn uncommitted(&self, view: &TableView, blocks: &[ImportedBlock]) -> Result<Vec<AddFile>, Error> {
         let sequence = self.sequence(view)?.ok_or_else(|| invalid(format!("import {} is not registered", self.id)))?;
         check_deletes(&view.table, sequence)?;

@@ -14,7 +14,6 @@ pub fn recent_times(batch: &Batch, now_ms: i64) -> Option<TimeRange> {
 }
 
 /// Like [`recent_times`], with the series of any age.
-#[doc(hidden)]
 pub fn all_times(batch: &Batch, now_ms: i64) -> Option<TimeRange> {
     times_from(batch, i64::MIN, now_ms)
 }

@@ -72,7 +72,6 @@ pub struct Metrics {
     untranslated: Family<[(&'static str, &'static str); 1], Counter>,
     /// Requests rejected because the node was overloaded.
     pub overloaded: Counter,
-    #[doc(hidden)]
     pub influx_text_fields: Counter,
     /// Series in all heads.
     pub head_series: Gauge,
@@ -153,7 +152,6 @@ impl Metrics {
         m
     }
 
-    #[doc(hidden)]
     pub fn record_untranslated(&self, reason: &'static str, points: u64) {
         self.untranslated.get_or_create(&[("reason", reason)]).inc_by(points);
     }
@@ -176,6 +174,3 @@ impl Metrics {
         self.flush_seconds.observe(duration.as_secs_f64());
     }
 }
-
-#[doc(hidden)]
-pub use crate::ingest::compat::in_metrics::*;

@@ -20,62 +20,39 @@
 //! *Not here:* consensus (`raft`), in-memory storage (`head`), files (`block`). This module connects those three, which
 //! are independent of each other.
 
-#[doc(hidden)]
 pub mod backfill;
 mod backlog;
-#[doc(hidden)]
 pub mod combiner;
-mod compat;
 pub mod decode;
 pub mod delete;
-#[doc(hidden)]
 pub mod deltas;
 mod duplicates;
 pub mod error;
-#[doc(hidden)]
 pub mod flush;
 mod forget;
 pub mod forward;
 pub(crate) mod idle;
 pub mod import;
-#[doc(hidden)]
 pub mod lag;
 pub mod limits;
-#[doc(hidden)]
 pub mod metrics;
 mod origin;
-#[doc(hidden)]
 pub mod outcome;
-#[doc(hidden)]
 pub mod pipeline;
-#[doc(hidden)]
 pub mod precedence;
-#[doc(hidden)]
 pub mod retries;
-#[doc(hidden)]
 pub mod shaping;
 pub mod shard;
-#[doc(hidden)]
 pub mod spread;
-#[doc(hidden)]
 pub mod stored;
-#[doc(hidden)]
 pub mod stranded;
 pub(crate) mod stuck;
-#[doc(hidden)]
 pub mod synthetic;
-#[doc(hidden)]
 pub mod thanos;
-#[doc(hidden)]
 pub mod unstored;
-#[doc(hidden)]
 pub mod write;
 
 pub use error::IngestError;
-#[doc(hidden)]
 pub use origin::Origin;
 pub use pipeline::Ingest;
 pub use shard::registry::Shards;
-
-#[doc(hidden)]
-pub use compat::in_ingest::*;

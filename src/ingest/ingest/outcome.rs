@@ -186,7 +186,6 @@ impl Rejections {
     }
 
     /// Replaces details that may name the series of other senders. A limit on series blames whatever has filled it.
-    #[doc(hidden)]
     pub fn conceal_others(&mut self) {
         if let Some((Reason::MaxSeriesPerUser, example)) = &mut self.first {
             *example = "a limit on the active series of the tenant, a metric or a label set is reached: \
@@ -298,7 +297,6 @@ pub struct Metrics {
     /// The tenants that have series here, each with the hours since its last write.
     silent_hours: Arc<Mutex<BTreeMap<TenantId, u32>>>,
     /// The floats and histograms of all tenants.
-    #[doc(hidden)]
     pub appended: Counter,
 }
 
@@ -318,7 +316,6 @@ impl Metrics {
     }
 
     /// Whether this process has counted a stored sample or exemplar of the tenant.
-    #[doc(hidden)]
     pub fn has_stored(&self, tenant: &TenantId) -> bool {
         let label = TenantLabel { tenant: tenant.as_str().to_owned() };
         [&self.written, &self.histograms, &self.exemplars].iter().any(|family| family.get(&label).is_some())

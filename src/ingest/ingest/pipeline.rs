@@ -81,7 +81,6 @@ pub struct Ingest {
     pub stored: OnceLock<Arc<dyn StoredSamples>>,
     /// Elects HA replicas. Set once rule evaluation has started, because the alerting group stores the elections.
     pub elections: OnceLock<Arc<dyn HaElections>>,
-    #[doc(hidden)]
     pub ha_senders: HaSenders,
     /// Rejects writes while in-flight requests, head memory or the flush backlog exceed their limits.
     pub gate: Gate,
@@ -93,11 +92,8 @@ pub struct Ingest {
     pub quotas: SeriesQuotas,
     /// Per-tenant series counts on this node.
     pub budgets: SeriesBudgets,
-    #[doc(hidden)]
     pub shaping: Shaping,
-    #[doc(hidden)]
     pub idleness: Idleness,
-    #[doc(hidden)]
     pub stuck: StuckWriters,
     pub decoders: DecoderPool,
     pub decode_limits: DecodeLimits,
@@ -114,7 +110,6 @@ impl Ingest {
     }
 
     /// `write.timeout`, extended on a slow network or slow disks.
-    #[doc(hidden)]
     pub fn write_timeout(&self) -> Duration {
         self.flusher.meta.deadline(self.config.write.timeout)
     }
@@ -167,7 +162,6 @@ impl Ingest {
     }
 
     /// Whether all nodes know [`protocol::DISTINCT_SENDERS`].
-    #[doc(hidden)]
     pub fn tells_senders_apart(&self) -> bool {
         self.distributor.context.views.current().protocol_level() >= protocol::DISTINCT_SENDERS
     }
@@ -248,7 +242,6 @@ impl Ingest {
 
     /// Whether the tenant has more than `room` series left below `limit`.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn has_room_for_series(&self, tenant: &TenantId, limit: u64, room: u64) -> bool {
         let Some(lower) = limit.checked_sub(room).filter(|lower| *lower > 0) else { return false };
         let budget = self.budgets.of(tenant);

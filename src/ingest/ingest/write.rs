@@ -51,7 +51,6 @@ pub struct Write<'a> {
 
 impl Ingest {
     /// Admits a write that holds `bytes` so far.
-    #[doc(hidden)]
     pub fn begin<'a>(&'a self, origin: Origin, tenant: &'a TenantId, bytes: usize) -> Result<Write<'a>, IngestError> {
         let mut write = Write::new(self, origin, tenant);
         if origin.passes(Stage::Gate) {
@@ -64,7 +63,6 @@ impl Ingest {
     }
 
     /// Admits and stores a batch that is already in memory.
-    #[doc(hidden)]
     pub async fn store_from(
         &self,
         origin: Origin,
@@ -113,7 +111,6 @@ impl Ingest {
 
     /// Fails for a tenant that stands for other servers. One that has data here stays writable, because its entry in
     /// `remote_read` is a mistake.
-    #[doc(hidden)]
     pub fn check_local(&self, tenant: &TenantId) -> Result<(), Error> {
         let context = &self.distributor.context;
         if !self.config.is_remote(tenant) || context.shards.has_data(&context.views.current(), tenant) {

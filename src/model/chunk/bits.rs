@@ -124,14 +124,12 @@ impl<'a> BitReader<'a> {
     }
 
     /// The number of unread bits; 0 past the end.
-    #[doc(hidden)]
     pub fn remaining(&self) -> usize {
         (self.data.len() * 8).saturating_sub(self.position)
     }
 
     /// Fails if the reader has advanced past the end of the data.
     #[inline]
-    #[doc(hidden)]
     pub fn check_overrun(&self, part: &'static str) -> Result<(), Error> {
         if self.position > self.data.len() * 8 {
             return Err(Error::Truncated { len: self.data.len(), part });
@@ -266,9 +264,6 @@ pub fn take_varint(data: &mut &[u8]) -> Result<u64, Error> {
 pub fn take_zigzag(data: &mut &[u8]) -> Result<i64, Error> {
     take_varint(data).map(unzigzag)
 }
-
-#[doc(hidden)]
-pub use crate::chunk::compat::in_bits::*;
 
 #[cfg(test)]
 mod tests {

@@ -68,7 +68,6 @@ impl Default for FloatEncoder {
 impl FloatEncoder {
     /// The encoder whose [snapshot](FloatEncoder::snapshot) is `chunk`, without its start timestamps. Replaces
     /// `samples` with the chunk's. The chunk must [have such floats](Chunk::is_row_floats).
-    #[doc(hidden)]
     pub fn resume(chunk: &Chunk, samples: &mut Columns) -> Result<Self, Error> {
         let (payload, _) = chunk.split()?;
         samples.clear();
@@ -167,20 +166,17 @@ impl FloatEncoder {
 
     /// Prefetches the memory that the next sample is written to.
     #[inline]
-    #[doc(hidden)]
     pub fn prefetch_last_byte(&self) {
         self.buf.last().inspect(|byte| prefetch(*byte));
     }
 
     /// Prefetches the memory that [`FloatEncoder::decode_until`] reads.
     #[inline]
-    #[doc(hidden)]
     pub fn prefetch(&self) {
         prefetch(self.buf.as_slice());
     }
 
     /// Appends to `out` the samples up to `until`, and possibly later ones.
-    #[doc(hidden)]
     #[inline]
     pub fn decode_until(&self, until: i64, out: &mut Columns) -> Result<(), Error> {
         let Some(first_t) = self.first_t() else { return Ok(()) };

@@ -36,7 +36,6 @@ impl ChunkCursor {
     }
 
     /// Creates a cursor over decoded floats, whose timestamps must increase strictly.
-    #[doc(hidden)]
     pub fn of_floats(timestamps: &[i64], values: &[f64]) -> Self {
         // `collect` would round the capacity up to a power of two.
         let mut floats = SmallVec::with_capacity(values.len());
@@ -51,7 +50,6 @@ impl ChunkCursor {
     }
 
     /// The unread chunks, last first. They may have samples outside the range.
-    #[doc(hidden)]
     #[inline]
     pub fn chunks(&self) -> impl Iterator<Item = &Chunk> {
         let chunks: &[(usize, Chunk)] = if let Unread::Chunks(chunks, _) = &self.0 { chunks } else { &[] };
@@ -63,7 +61,6 @@ impl ChunkCursor {
     }
 
     /// Prefetches the next samples.
-    #[doc(hidden)]
     #[inline]
     pub fn prefetch(&self) {
         prefetch(self.floats());
@@ -71,7 +68,6 @@ impl ChunkCursor {
     }
 
     /// First and last timestamp of the unread chunks or floats.
-    #[doc(hidden)]
     pub fn bounds(&self) -> Option<TimeRange> {
         if let Some((first, last)) = self.floats().first().zip(self.floats().last()) {
             return Some(TimeRange::new(first.0, last.0));
@@ -80,14 +76,12 @@ impl ChunkCursor {
     }
 
     /// Upper bound on the number of unread samples.
-    #[doc(hidden)]
     #[inline]
     pub fn samples(&self) -> usize {
         self.chunks().map(Chunk::len).sum::<usize>() + self.floats().len()
     }
 
     /// Upper bound on the heap bytes held, including shared chunks.
-    #[doc(hidden)]
     #[inline]
     pub fn heap_bytes(&self) -> usize {
         let chunks: usize = self.chunks().map(|chunk| chunk.heap_bytes() + size_of::<(usize, Chunk)>()).sum();
@@ -113,7 +107,6 @@ impl ChunkCursor {
     }
 
     /// Whether [`ChunkCursor::read_runs`] can read the rest: it has only histograms, in chunks that do not overlap.
-    #[doc(hidden)]
     #[inline]
     pub fn has_runs(&self) -> bool {
         self.floats().is_empty()
@@ -122,7 +115,6 @@ impl ChunkCursor {
     }
 
     /// Like [`ChunkCursor::read_into`], for a cursor that [has runs](ChunkCursor::has_runs).
-    #[doc(hidden)]
     pub fn read_runs(&mut self, out: &mut HistogramRuns) -> Result<(), Error> {
         assert!(self.has_runs(), "BUG: floats or overlapping chunks are read as runs of histograms");
         let Unread::Chunks(remaining, range) = &mut self.0 else { return Ok(()) };

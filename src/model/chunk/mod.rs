@@ -19,36 +19,26 @@
 #![doc = ""]
 #![doc = include_str!("format.md")]
 
-#[doc(hidden)]
 pub mod bits;
 mod columnar;
-mod compat;
 pub mod error;
-#[doc(hidden)]
 pub mod float;
 mod float_decoder;
-#[doc(hidden)]
 pub mod histogram;
-#[doc(hidden)]
 pub mod iter;
 mod join;
-#[doc(hidden)]
 pub mod packed;
-#[doc(hidden)]
 pub mod prometheus;
 mod quotient;
 mod split;
-#[doc(hidden)]
 pub mod starts;
 
 pub use error::Error;
 pub use float::FloatEncoder;
 pub use histogram::HistogramEncoder;
 pub use iter::{ChunkCursor, merge};
-#[doc(hidden)]
 pub use join::join;
 pub use packed::{Chunk, ChunkKind};
-#[doc(hidden)]
 pub use split::split;
 pub use starts::StartRuns;
 

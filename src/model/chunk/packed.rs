@@ -97,7 +97,6 @@ impl Chunk {
     }
 
     #[inline]
-    #[doc(hidden)]
     pub fn prefetch_header(&self) {
         prefetch(&self.0[..HEADER_LEN]);
     }
@@ -229,18 +228,15 @@ impl Chunk {
     }
 
     /// Whether the chunk holds floats in the encoding of open chunks.
-    #[doc(hidden)]
     pub fn is_row_floats(&self) -> bool {
         self.0[0] & !HAS_STARTS == ChunkKind::Float as u8
     }
 
-    #[doc(hidden)]
     pub fn has_starts(&self) -> bool {
         self.0[0] & HAS_STARTS != 0
     }
 
     /// Whether both are clones of one chunk.
-    #[doc(hidden)]
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }

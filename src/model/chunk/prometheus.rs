@@ -331,8 +331,5 @@ impl BitWriter {
 /// The bit width of each class of varbit, Prometheus' integer code in which a unary prefix selects the width.
 const VARBIT: [u32; 8] = [0, 3, 6, 9, 12, 18, 25, 56];
 
-#[doc(hidden)]
-pub use crate::chunk::compat::in_prometheus::*;
-
 #[cfg(test)]
 mod tests;

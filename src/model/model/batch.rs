@@ -137,7 +137,6 @@ const SUFFIXES: [(&str, &[MetricType]); 4] = [
 
 impl MetadataRow {
     /// The metric names that the family's series may have.
-    #[doc(hidden)]
     #[inline]
     pub fn series_names(&self) -> impl Iterator<Item = String> {
         let suffixes = SUFFIXES.iter().filter(|(_, types)| types.contains(&self.kind)).map(|(suffix, _)| *suffix);
@@ -145,7 +144,6 @@ impl MetadataRow {
     }
 
     /// The row of a metric name, or else that of its family.
-    #[doc(hidden)]
     pub fn of_series<'a>(name: &str, row_of: impl Fn(&str) -> Option<&'a Self>) -> Option<&'a Self> {
         let of_family = |(suffix, types): &(&str, &[MetricType])| {
             row_of(name.strip_suffix(suffix)?).filter(|row| types.contains(&row.kind))
@@ -177,7 +175,6 @@ impl Batch {
     }
 
     /// Bytes of the label sets and of the series, sample and histogram rows.
-    #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         self.labels.len() + size_of_val(&*self.series) + size_of_val(&*self.samples) + size_of_val(&*self.histograms)
     }
@@ -232,14 +229,12 @@ impl Batch {
     }
 
     #[inline]
-    #[doc(hidden)]
     pub fn row_counts(&self) -> [u32; 3] {
         [self.samples.len() as u32, self.histograms.len() as u32, self.exemplars.len() as u32]
     }
 
     /// Adds a series for the rows appended since `begin`, unless there are none.
     #[inline]
-    #[doc(hidden)]
     pub fn push_series(&mut self, labels: &str, hash: u64, begin: [u32; 3]) {
         let end = self.row_counts();
         if end == begin {
@@ -280,7 +275,6 @@ impl Batch {
     }
 
     /// Copies some series of this batch. Omits metadata.
-    #[doc(hidden)]
     pub fn with_series<'a>(&self, rows: impl Iterator<Item = &'a SeriesRow>) -> Self {
         let mut part = Self::default();
         for row in rows {
@@ -300,7 +294,6 @@ impl Batch {
 
     /// Timestamps of the floats and histograms of a series of this batch.
     #[inline]
-    #[doc(hidden)]
     pub fn times_of(&self, row: &SeriesRow) -> impl Iterator<Item = i64> {
         let floats = self.samples_of(row).iter().map(|sample| sample.t);
         floats.chain(self.histograms_of(row).iter().map(|sample| sample.t))

@@ -85,7 +85,6 @@ pub fn buckets(h: &Histogram) -> Vec<Bucket> {
 }
 
 /// The part of a bucket that the zero bucket does not cover, as Prometheus shows and interpolates it.
-#[doc(hidden)]
 #[inline]
 pub fn clipped(h: &Histogram, b: Bucket) -> Bucket {
     match h.zero_threshold {
@@ -129,7 +128,6 @@ pub fn indexed<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item =
 }
 
 /// The bucket indexes of each span.
-#[doc(hidden)]
 pub fn index_runs(spans: &[Span]) -> impl Iterator<Item = std::ops::Range<i32>> {
     let mut next = 0i32;
     spans.iter().map(move |span| {

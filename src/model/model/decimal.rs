@@ -32,7 +32,6 @@ pub struct Decimal {
 
 impl Decimal {
     /// The parameters of plain integers.
-    #[doc(hidden)]
     pub const INTEGER: Self = Self { scale: 0, mul: 1 };
 
     /// Validates stored parameters; returns `None` if they are out of range.
@@ -49,14 +48,12 @@ impl Decimal {
     }
 
     /// Appends the values of stored integers to `out`.
-    #[doc(hidden)]
     #[inline]
     pub fn append_values(self, integers: &[i64], out: &mut Vec<f64>) {
         append_quotients(integers, self.mul, POW10[usize::from(self.scale)], out);
     }
 
     /// The integer whose value is `v`, if there is one.
-    #[doc(hidden)]
     #[inline]
     pub fn integer(self, v: f64) -> Option<i64> {
         let scaled = to_scaled_integer(v, usize::from(self.scale))?;

@@ -21,7 +21,6 @@ use super::{Columns, ResetHint, TimeRange, is_stale};
 /// Length of a tail, in milliseconds.
 pub const TAIL_MS: i64 = 300_000;
 /// An hour with this many evenly spaced samples has at least two in its tail.
-#[doc(hidden)]
 pub const MIN_DENSE_SAMPLES: u32 = 30;
 
 /// The last full hour at or before `t`.
@@ -135,7 +134,6 @@ impl Summary {
     }
 
     /// An hour with histograms. `samples` is 0 if its key samples are not kept.
-    #[doc(hidden)]
     pub fn of_histograms(span: TimeRange, samples: u32, has_gauges: bool) -> Self {
         let lost = if has_gauges { -f64::from(samples) } else { f64::from(samples) };
         Self { first_t: span.start, last_t: span.end, lost, ..Self::default() }
@@ -154,7 +152,6 @@ impl Summary {
     }
 
     /// Joins the summaries of two parts of an hour, unless they overlap or only one has histograms.
-    #[doc(hidden)]
     pub fn joined(&self, other: &Self) -> Option<Self> {
         let (a, b) = if self.first_t < other.first_t { (self, other) } else { (other, self) };
         if a.last_t < b.first_t && a.has_key_samples() && b.has_key_samples() {
@@ -180,25 +177,21 @@ impl Summary {
     }
 
     /// The number of floats and histograms; 0 for an hour with histograms but without key samples.
-    #[doc(hidden)]
     pub fn samples(&self) -> u32 {
         if self.has_histograms() { self.lost.abs() as u32 } else { self.count }
     }
 
     /// Whether the hour has histograms, and its rollup keeps their key samples. Earlier releases did not.
-    #[doc(hidden)]
     pub fn has_key_samples(&self) -> bool {
         self.has_histograms() && self.samples() > 0
     }
 
     /// Whether the hour has gauge histograms. Its key samples then leave out the resets.
-    #[doc(hidden)]
     pub fn has_gauges(&self) -> bool {
         self.has_histograms() && self.lost < 0.0
     }
 
     /// The indexes of the ascending `timestamps` that lie in the span.
-    #[doc(hidden)]
     #[inline]
     pub fn rows(&self, timestamps: &[i64]) -> Range<usize> {
         timestamps.partition_point(|t| *t < self.first_t)..timestamps.partition_point(|t| *t <= self.last_t)
@@ -246,7 +239,6 @@ pub fn summarise(samples: &Columns, out: &mut Vec<Summary>) {
 /// If both lists have a summary of the same hour, the computed one is kept if it has more samples, among them the first
 /// and the last stored one. Otherwise raw samples have expired, or only a tail was read. The stored summary then stays,
 /// and is extended by the samples before and after it. A summary of floats takes only floats.
-#[doc(hidden)]
 pub fn update(stored: &[Summary], computed: &[Summary], samples: &Columns, out: &mut Vec<Summary>) {
     let (ts, vs) = (&samples.timestamps, &samples.values);
     let has = |t: i64, v: f64| ts.binary_search(&t).is_ok_and(|at| vs[at] == v || (vs[at].is_nan() && v.is_nan()));

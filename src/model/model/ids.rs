@@ -42,14 +42,12 @@ impl TenantId {
     }
 
     /// The owner of jobs that read all tenants. The name is reserved, so no request can act as this tenant.
-    #[doc(hidden)]
     pub fn admin() -> Self {
         Self(Arc::from("__admin"))
     }
 
     /// Parses one name, or several that are joined by `|`. Several give a *union*, which owns a query across those
     /// tenants. No tenant has its name, so it shares no cached result and no list of queries with any.
-    #[doc(hidden)]
     pub fn one_or_union(names: &str) -> Result<Self, String> {
         if !names.contains(UNION_SEPARATOR) {
             return Self::new(names);
@@ -63,14 +61,12 @@ impl TenantId {
 
     /// The union of `tenants`, which must not be empty. That of a single one ends in the separator, so that it still is
     /// a union.
-    #[doc(hidden)]
     pub fn union_of(tenants: &std::collections::BTreeSet<Self>) -> Self {
         let names = Vec::from_iter(tenants.iter().map(Self::as_str).chain((tenants.len() == 1).then_some("")));
         Self(names.join(UNION_SEPARATOR).into())
     }
 
     /// Parses the name of any tenant or union, as another node sends it.
-    #[doc(hidden)]
     pub fn from_peer(name: &str) -> Result<Self, String> {
         match name.strip_suffix(UNION_SEPARATOR) {
             Some(only) => Ok(Self::union_of(&[Self::new(only)?].into())),
@@ -78,14 +74,12 @@ impl TenantId {
         }
     }
 
-    #[doc(hidden)]
     #[inline]
     pub fn is_union(&self) -> bool {
         self.0.contains(UNION_SEPARATOR)
     }
 
     /// The tenants of a union in ascending order, or else this tenant.
-    #[doc(hidden)]
     pub fn members(&self) -> Vec<Self> {
         match self.is_union() {
             true => self.0.split_terminator(UNION_SEPARATOR).map(|name| Self(name.into())).collect(),
@@ -94,7 +88,6 @@ impl TenantId {
     }
 
     /// Whether `tenant` is among [`Self::members`].
-    #[doc(hidden)]
     pub fn includes(&self, tenant: &Self) -> bool {
         self.0.split(UNION_SEPARATOR).any(|name| name == tenant.as_str())
     }
@@ -186,7 +179,6 @@ impl BlockName {
     }
 
     /// Names a block of the unflushed samples that the delete `version` has removed.
-    #[doc(hidden)]
     pub fn of_trash(version: u64, part: usize) -> Self {
         Self(format!("delete-{version:08}-{part}").into())
     }

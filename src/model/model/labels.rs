@@ -64,7 +64,6 @@ impl Labels {
     }
 
     /// Builds a label set from pairs that are known to be sorted, distinct and not empty, with a single allocation.
-    #[doc(hidden)]
     pub fn from_sorted<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         thread_local! {
             static BUFFER: RefCell<String> = const { RefCell::new(String::new()) };
@@ -117,7 +116,6 @@ impl Labels {
     }
 
     /// These labels with `name` set. An empty value removes it.
-    #[doc(hidden)]
     pub fn with(&self, name: &str, value: &str) -> Self {
         let (before, after) = (self.iter().take_while(|(n, _)| *n < name), self.iter().skip_while(|(n, _)| *n <= name));
         Self::from_sorted(before.chain((!value.is_empty()).then_some((name, value))).chain(after))
@@ -162,7 +160,6 @@ pub fn series_hash_seeded(seed: u64, canonical: &str) -> u64 {
 
 /// Computes [`series_hash`] for many series of one tenant. For input above 240 bytes, XXH3 derives a secret from its
 /// seed; this type does so only once.
-#[doc(hidden)]
 pub struct SeriesHasher {
     seed: u64,
     secret: [u8; 192],
@@ -226,7 +223,6 @@ fn read_long_length(rest: &str) -> Option<usize> {
 
 /// Upper bounds on several label sets, which let a caller check limits without reading each set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct LabelBounds {
     /// Length of the longest canonical form.
     pub max_bytes: usize,
@@ -275,7 +271,6 @@ impl<'a> LabelIter<'a> {
     }
 
     /// The canonical form of the remaining labels.
-    #[doc(hidden)]
     pub fn rest(&self) -> &'a str {
         self.rest
     }
@@ -431,14 +426,12 @@ impl LabelsBuilder {
     }
 
     /// The value of `name`, or `""` if there is none.
-    #[doc(hidden)]
     #[inline]
     pub fn get(&self, name: &str) -> &str {
         self.iter().find(|(n, _)| *n == name).map_or("", |(_, value)| value)
     }
 
     /// The labels, in no particular order.
-    #[doc(hidden)]
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.pairs.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }

@@ -93,7 +93,6 @@ impl Matcher {
 
     /// Builds the matcher `name=~"a|b|c"`, which accepts exactly `values`: with `""` an absent label, and without any
     /// nothing. Compiles nothing, and checks no length.
-    #[doc(hidden)]
     pub fn one_of<'a>(name: &str, values: impl IntoIterator<Item = &'a str>) -> Self {
         let (pattern, text) = Pattern::one_of(values.into_iter().collect());
         Self { op: MatchOp::Regex, pattern: Some(Arc::new(pattern)), ..Self::equal(name, &text) }
@@ -148,21 +147,18 @@ impl Matcher {
     }
 
     /// A text that every value that a `=~` matcher accepts begins with. Empty for the other operators.
-    #[doc(hidden)]
     #[inline]
     pub fn prefix(&self) -> &str {
         self.required_pattern().map_or("", Pattern::prefix)
     }
 
     /// The pattern of a `=~` matcher.
-    #[doc(hidden)]
     #[inline]
     pub fn required_pattern(&self) -> Option<&Pattern> {
         self.pattern.as_deref().filter(|_| self.op == MatchOp::Regex)
     }
 
     /// Whether the check given to [`Matcher::until`] returns true.
-    #[doc(hidden)]
     #[inline]
     pub fn is_cancelled(&self) -> bool {
         self.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled())
@@ -214,9 +210,6 @@ impl fmt::Debug for Matcher {
         write!(f, "{self}")
     }
 }
-
-#[doc(hidden)]
-pub use crate::model::compat::in_matcher::*;
 
 #[cfg(test)]
 mod tests {

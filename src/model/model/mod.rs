@@ -20,12 +20,8 @@
 pub mod batch;
 mod batch_builder;
 pub mod buckets;
-#[doc(hidden)]
 pub mod cold;
-mod compat;
-#[doc(hidden)]
 pub mod decimal;
-#[doc(hidden)]
 pub mod delta;
 pub mod histogram;
 pub mod hours;
@@ -44,31 +40,21 @@ pub mod simd;
 pub mod spread;
 mod tenant_label;
 pub mod time;
-#[doc(hidden)]
 pub mod time_zone;
-#[doc(hidden)]
 pub mod unpack;
-#[doc(hidden)]
 pub mod work_limit;
 
 pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, SampleRow, SeriesRow};
-#[doc(hidden)]
 pub use batch_builder::BatchBuilder;
 pub use histogram::{Histogram, ResetHint, Span};
 pub use ids::{BlockName, Epoch, NodeId, SeriesId, ShardId, TenantId};
-#[doc(hidden)]
 pub use label_filter::{LabelFilter, Selectors};
 pub use labels::{Labels, LabelsBuilder, METRIC_NAME, TENANT_LABEL};
 pub use matcher::{CancelCheck, MatchOp, Matcher};
-#[doc(hidden)]
 pub use prefetch::prefetch;
 pub use ranges::TimeRanges;
 pub use sample::{Columns, Exemplar, STALE_NAN_BITS, is_stale, stale_nan};
 pub use selection::{ReadWindows, SampleSelection};
 pub use shard_key::{SeriesHashes, ShardKey};
-#[doc(hidden)]
 pub use tenant_label::ORIGINAL_TENANT_LABEL;
 pub use time::{StepGrid, TimeRange};
-
-#[doc(hidden)]
-pub use compat::in_model::*;

@@ -97,9 +97,6 @@ impl ReadWindows {
     }
 }
 
-#[doc(hidden)]
-pub use crate::model::compat::in_selection::*;
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

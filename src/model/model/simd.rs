@@ -7,13 +7,11 @@
 
 /// 2⁵² + 2⁵¹. The last bit of its mantissa is worth 1, so adding an integer below 2⁵¹ to its bits adds that integer to
 /// its value. This converts integers to doubles, for which AVX2 has no instruction.
-#[doc(hidden)]
 pub const INTEGER_BIAS: f64 = 6_755_399_441_055_744.0;
 
 /// Calls `kernel`, compiled for AVX2 if the processor has it. Only inlined code is compiled that way, so mark the
 /// closure and the functions that it calls `#[inline(always)]`.
 #[inline(always)]
-#[doc(hidden)]
 pub fn vectorised<R>(kernel: impl FnOnce() -> R) -> R {
     #[cfg(target_arch = "x86_64")]
     if has_avx2() {
@@ -43,7 +41,6 @@ fn with_avx2<R>(kernel: impl FnOnce() -> R) -> R {
 
 /// Whether any value passes `test`. Testing a run of values without a branch is several times as fast as `any`.
 #[inline(always)]
-#[doc(hidden)]
 pub fn any(values: &[f64], test: impl Fn(f64) -> bool) -> bool {
     vectorised(
         #[inline(always)]

@@ -13,7 +13,6 @@ pub const ORIGINAL_TENANT_LABEL: &str = "original___tenant_id__";
 
 impl Labels {
     /// These labels as a reader of several tenants sees them.
-    #[doc(hidden)]
     pub fn with_tenant(&self, tenant: &TenantId) -> Self {
         let mut labels = self.with_tenant_label_renamed();
         labels.set(TENANT_LABEL, tenant.as_str());
@@ -21,7 +20,6 @@ impl Labels {
     }
 
     /// Renames `__tenant_id__` to `original___tenant_id__`. A label that already has the new name gets the prefix too.
-    #[doc(hidden)]
     pub fn with_tenant_label_renamed(&self) -> LabelsBuilder {
         let (mut renamed, mut name) = (self.to_builder(), TENANT_LABEL.to_owned());
         renamed.remove(TENANT_LABEL);

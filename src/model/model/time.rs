@@ -16,7 +16,6 @@ pub const DAY_MS: i64 = 24 * HOUR_MS;
 pub const WINDOW_MS: i64 = 2 * HOUR_MS;
 
 /// PromQL's default lookback: for how long a sample keeps its series current.
-#[doc(hidden)]
 pub const LOOKBACK_MS: i64 = 5 * 60_000;
 
 /// Start of the window that holds `t`.
@@ -121,7 +120,6 @@ const UNITS: [(&str, i64); 7] = [
 ];
 
 /// Parses a duration in Go's format, which unlike Prometheus' has fractions and no days.
-#[doc(hidden)]
 pub fn parse_go_duration(text: &str) -> Option<std::time::Duration> {
     const UNITS: [(&str, f64); 7] =
         [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
@@ -195,13 +193,11 @@ pub fn format_duration_ms(ms: i64) -> String {
 
 /// RFC 3339, for messages.
 #[cold]
-#[doc(hidden)]
 pub fn format_time(t: i64) -> String {
     jiff::Timestamp::from_millisecond(t).map_or_else(|_| format!("{t} ms"), |t| t.to_string())
 }
 
 /// RFC 3339 with milliseconds.
-#[doc(hidden)]
 pub fn format_timestamp(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.3}"))
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::position::{LineCol, Span};
+use super::position::Span;
 use super::signature::Function;
 use super::value_type::ValueType;
 use crate::model::Matcher;
@@ -282,11 +282,6 @@ impl Ast {
 
     pub fn span(&self, id: ExprId) -> Span {
         self.nodes[id.0 as usize].span
-    }
-
-    /// Line and column where a node begins.
-    pub fn line_col(&self, id: ExprId) -> Option<LineCol> {
-        LineCol::of(&self.text, self.span(id).start)
     }
 
     /// Strips any enclosing parentheses.

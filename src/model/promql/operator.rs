@@ -113,16 +113,6 @@ pub enum AggregateOp {
 }
 
 impl AggregateOp {
-    /// Whether partial results over disjoint sets of series can be merged.
-    pub fn merges(self) -> bool {
-        matches!(self, Self::Sum | Self::Avg | Self::Min | Self::Max | Self::Count | Self::Group)
-    }
-
-    /// Whether [`Self::merges`] holds and series order can affect the result (a sum's last bit, or a zero's sign).
-    pub fn depends_on_order(self) -> bool {
-        matches!(self, Self::Sum | Self::Avg | Self::Min | Self::Max)
-    }
-
     pub const ALL: [Self; 14] = [
         Self::Sum,
         Self::Avg,

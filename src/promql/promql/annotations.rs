@@ -107,7 +107,6 @@ impl Annotations {
             .all(|(key, origin)| larger.entries.get(key).is_none_or(|o| span_of(o) == span_of(origin)))
     }
 
-    #[doc(hidden)]
     pub fn has_warning(&self, text: &str) -> bool {
         self.entries.keys().any(|(severity, known)| *severity == Severity::Warning && **known == *text)
     }

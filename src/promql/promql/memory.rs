@@ -120,7 +120,6 @@ fn hint_for(columns: &Columns, t: i64, h: &Histogram) -> ResetHint {
 }
 
 /// A cursor over the selected ones of `samples`.
-#[doc(hidden)]
 pub fn cursor_over(samples: Columns, selection: SampleSelection) -> Box<dyn SampleCursor> {
     Box::new(MemoryCursor { samples: Arc::new(samples), selection, done: false })
 }

@@ -31,19 +31,14 @@
 //! *Not here:* reading heads and blocks, caching and distribution (`query`), HTTP (`api`).
 
 pub mod annotations;
-#[doc(hidden)]
 pub mod batches;
-mod compat;
 pub mod exec;
-#[doc(hidden)]
 pub mod explain;
 pub mod functions;
-#[doc(hidden)]
 pub mod meaning;
 pub mod memory;
 pub mod plan;
 #[cfg(any(test, feature = "testkit"))]
-#[doc(hidden)]
 pub mod reference;
 pub mod series_values;
 pub mod source;

@@ -27,7 +27,6 @@ pub fn parse_values(text: &str) -> Result<Vec<Option<ParsedValue>>, String> {
 }
 
 /// Checks a whole sequence, but expands only its first `count` values.
-#[doc(hidden)]
 pub fn parse_first_values(text: &str, count: usize) -> Result<Vec<Option<ParsedValue>>, String> {
     let mut out = Vec::new();
     let mut rest = text.trim_start();
@@ -231,9 +230,6 @@ fn duration(text: &str) -> Result<i64, String> {
         None => parse_duration_ms(text.strip_prefix('+').unwrap_or(text)),
     }
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_series_values::*;
 
 #[cfg(test)]
 mod tests {

@@ -37,13 +37,11 @@ pub trait SampleCursor: Send {
     }
 
     /// Whether [`SampleCursor::read_runs`] can read the series: it has only native histograms, and no summaries.
-    #[doc(hidden)]
     fn has_runs(&self) -> bool {
         false
     }
 
     /// Like [`SampleCursor::read_into`], for a cursor that [has runs](SampleCursor::has_runs).
-    #[doc(hidden)]
     fn read_runs(&mut self, out: &mut HistogramRuns) -> Result<(), Error> {
         let mut samples = Columns::default();
         while self.next(&mut samples)? {

@@ -106,7 +106,6 @@ pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, StepDepe
 
 /// Whether a value depends on the query's first or last step. If not, each slice of the steps has a correct result of
 /// its own, although a tie may be broken in another way than over the whole range.
-#[doc(hidden)]
 pub fn uses_range(ast: &Ast) -> bool {
     let is_edge = |at: &Option<At>| matches!(at, Some(At::Start | At::End));
     ast.nodes.iter().any(|node| match &node.expr {
@@ -285,9 +284,6 @@ impl PropertyInference<'_> {
         }
     }
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_stepwise::*;
 
 #[cfg(test)]
 mod tests {

@@ -171,6 +171,3 @@ impl Metrics {
         self.cache_evicted.inc_by(evicted);
     }
 }
-
-#[doc(hidden)]
-pub use crate::query::compat::in_metrics::*;

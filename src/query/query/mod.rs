@@ -23,42 +23,25 @@
 //! *Not here:* the language (`promql`), HTTP (`api`).
 
 mod cache;
-#[doc(hidden)]
 pub mod chunked;
-mod compat;
 mod error;
-#[doc(hidden)]
 pub mod evaluation;
-#[doc(hidden)]
 pub mod frontend;
-#[doc(hidden)]
 pub mod jobs;
-#[doc(hidden)]
 pub mod json;
-#[doc(hidden)]
 pub mod lookups;
-#[doc(hidden)]
 pub mod metrics;
-#[doc(hidden)]
 pub mod pieces;
 mod probe;
 pub(crate) mod querier;
-#[doc(hidden)]
 pub mod reader;
 pub mod remote;
-#[doc(hidden)]
 pub mod results_cache;
-#[doc(hidden)]
 pub mod rule;
-#[doc(hidden)]
 pub mod servers;
-#[doc(hidden)]
 pub mod services;
-#[doc(hidden)]
 pub mod settled;
-#[doc(hidden)]
 pub mod stats;
-#[doc(hidden)]
 pub mod storage;
 #[cfg(test)]
 mod tests;
@@ -66,35 +49,24 @@ mod tests;
 pub use error::QueryError;
 pub use evaluation::resolution::Resolution;
 pub use frontend::{Queries, QueryOptions, QueryOutput, QueryRequest, parse_options};
-#[doc(hidden)]
 pub use jobs::active;
 pub use jobs::active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind, with_caller};
 pub use jobs::batch::QueryBatch;
 pub use jobs::budget;
-#[doc(hidden)]
 pub use jobs::job;
-#[doc(hidden)]
 pub use lookups::lookup;
-#[doc(hidden)]
 pub use lookups::newest;
 pub use lookups::newest::NewestSample;
-#[doc(hidden)]
 pub use lookups::read;
 pub use lookups::read::ReadQuery;
-#[doc(hidden)]
 pub use lookups::search;
 pub use metrics::Metrics;
 pub use querier::Querier;
 pub use remote::heads_client::RemoteHeads;
 pub use remote::heads_server::HeadServer;
 pub use stats::slow;
-#[doc(hidden)]
 pub use stats::statistics;
 pub use storage::blocks;
 pub use storage::gather;
-#[doc(hidden)]
 pub use storage::merge;
 pub use storage::source;
-
-#[doc(hidden)]
-pub use compat::in_query::*;

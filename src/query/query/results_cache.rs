@@ -18,11 +18,8 @@
 //!
 //! *Not here:* evaluation (`query::frontend`), which samples are settled (`query::settled`).
 
-#[doc(hidden)]
 pub mod cover;
-#[doc(hidden)]
 pub mod extent;
-#[doc(hidden)]
 pub mod lru;
 #[cfg(test)]
 mod tests;
@@ -296,6 +293,3 @@ fn joined(request: &CacheRequest, new: &Extent, adjacent: &[&Arc<Extent>]) -> Ex
     }
     Extent { steps, series: join(&slices), annotated: None }
 }
-
-#[doc(hidden)]
-pub use crate::query::compat::in_results_cache::*;

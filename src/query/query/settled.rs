@@ -99,6 +99,3 @@ impl Querier {
         Ok(Settled { until, history: HistoryVersion { epoch, shards_without_tenant, table, head_deletes, watermarks } })
     }
 }
-
-#[doc(hidden)]
-pub use crate::query::compat::in_settled::*;

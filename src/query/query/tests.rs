@@ -1,7 +1,5 @@
 //! Tests of job listing, queueing, cancellation and memory accounting, and of reads across epochs.
 
-#![allow(clippy::disallowed_methods, reason = "these tests read without restriction")]
-
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -9,7 +7,9 @@ use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 
 use super::error::QueryError;
-use super::frontend::{Queries, QueryOptions, QueryRequest};
+use super::evaluation::estimated::Precision;
+use super::evaluation::observers::QueryObservers;
+use super::frontend::{Queries, QueryOptions, QueryOutput, QueryRequest};
 use super::jobs::active::{ActiveQuery, QueryJob, QueryKind};
 use super::jobs::budget::{NodeBudget, QueryBudget};
 use super::reader::Reader;
@@ -74,6 +74,11 @@ fn job(text: &str) -> QueryJob {
     QueryJob { tenant: TenantId::anonymous(), kind: QueryKind::Series, text: text.into(), times: None }
 }
 
+/// Runs a query for an unrestricted reader.
+async fn run(queries: &Queries, request: QueryRequest) -> Result<QueryOutput, QueryError> {
+    queries.run(&Reader::UNRESTRICTED, request, QueryObservers::default(), Precision::Exact).await
+}
+
 fn instant_request(text: &str) -> QueryRequest {
     let (tenant, text) = (TenantId::anonymous(), text.to_owned());
     let times = Times::Instant(0);
@@ -121,7 +126,7 @@ fn active_texts(queries: &Queries) -> Vec<String> {
 async fn a_rule_runs_while_clients_hold_all_permits() {
     let (queries, _) = queries(Duration::from_secs(60));
     let (blocked_job, _) = start_blocked_job(&queries, "dashboard").await;
-    with_rule(Some(RuleQuery::new(Duration::ZERO)), queries.run(instant_request("1"))).await.unwrap();
+    with_rule(Some(RuleQuery::new(Duration::ZERO)), run(&queries, instant_request("1"))).await.unwrap();
     blocked_job.release.send(()).unwrap();
     blocked_job.task.await.unwrap().unwrap();
 }
@@ -136,7 +141,7 @@ async fn a_cancelled_query_returns_at_once_and_keeps_its_permit_until_it_ends() 
     drop(active);
     // The thread still holds the permit, so the next query waits and can be cancelled too.
     let task_queries = Arc::clone(&queries);
-    let second = tokio::spawn(async move { task_queries.run(instant_request("vector(1)")).await });
+    let second = tokio::spawn(async move { run(&task_queries, instant_request("vector(1)")).await });
     let waiting = loop {
         let all = queries.active().list(None);
         if let [_, waiting] = &all[..] {
@@ -148,7 +153,7 @@ async fn a_cancelled_query_returns_at_once_and_keeps_its_permit_until_it_ends() 
     waiting.cancel();
     assert!(matches!(second.await.unwrap(), Err(QueryError::Eval(EvalError::Cancelled))));
     blocked_job.release.send(()).unwrap();
-    assert!(queries.run(instant_request("vector(2)")).await.is_ok());
+    assert!(run(&queries, instant_request("vector(2)")).await.is_ok());
 }
 
 #[tokio::test]
@@ -174,7 +179,7 @@ async fn a_queued_query_times_out() {
     let (queries, _) = queries(Duration::from_secs(600));
     let (blocked_job, active) = start_blocked_job(&queries, "first").await;
     let request = QueryRequest { timeout: Some(Duration::from_millis(1)), ..instant_request("1") };
-    assert!(matches!(queries.run(request).await, Err(QueryError::Eval(EvalError::TimedOut))));
+    assert!(matches!(run(&queries, request).await, Err(QueryError::Eval(EvalError::TimedOut))));
     assert_eq!(active_texts(&queries), ["first"]);
     drop(active);
     blocked_job.release.send(()).unwrap();
@@ -184,7 +189,7 @@ async fn a_queued_query_times_out() {
 #[tokio::test]
 async fn a_result_is_charged_until_it_is_dropped() {
     let (queries, _) = queries(Duration::from_secs(600));
-    let output = queries.run(instant_request("vector(1)")).await.unwrap();
+    let output = run(&queries, instant_request("vector(1)")).await.unwrap();
     assert!(output.active.budget.held() > 0);
     assert_eq!(active_texts(&queries), ["vector(1)"]);
     drop(output);
@@ -195,14 +200,14 @@ async fn a_result_is_charged_until_it_is_dropped() {
 async fn query_cost_is_recorded() {
     let (queries, _) = queries(Duration::from_secs(600));
     let grid = StepGrid { start: 0, end: 30_000, step: 10_000 };
-    let query = queries.run(QueryRequest { times: Times::Range(grid), ..instant_request("vector(time()) + 1") });
+    let query = run(&queries, QueryRequest { times: Times::Range(grid), ..instant_request("vector(time()) + 1") });
     let output = query.await.unwrap();
     assert!(output.active.peak_bytes() >= 32, "four floats at least");
     let cost = *output.active.cost.lock();
     assert!(cost.evaluate > Duration::ZERO);
     let long_grid = StepGrid { start: 0, end: 10_000_000, step: 1000 };
     let result =
-        queries.run(QueryRequest { times: Times::Range(long_grid), ..instant_request("vector(time())") }).await;
+        run(&queries, QueryRequest { times: Times::Range(long_grid), ..instant_request("vector(time())") }).await;
     assert!(matches!(result, Err(QueryError::Eval(EvalError::TooManyBytes { limit: 20_000 }))), "{result:?}");
 }
 

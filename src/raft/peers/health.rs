@@ -58,14 +58,12 @@ fn settings_digest(report: &HealthReport) -> u64 {
 }
 
 impl Peers {
-    #[doc(hidden)]
     pub fn health(&self) -> Arc<PublishedHealth> {
         Arc::clone(&self.0.read().health)
     }
 
     /// The caller must enforce `timeout` by dropping the future.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn health_report(&self, node: NodeId, timeout: Duration) -> Result<HealthReport, PeerError> {
         let own = self.health().report();
         let request = HealthRequest { wants_verdict: false, settings_digest: settings_digest(&own) };
@@ -80,7 +78,6 @@ impl Peers {
 
     /// The caller must enforce `timeout` by dropping the future.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn health_verdict(&self, node: NodeId, timeout: Duration) -> Result<HealthVerdict, PeerError> {
         let request = HealthRequest { wants_verdict: true, ..HealthRequest::default() };
         match self.call(node, RequestPayload::Health(request), timeout).await?.payload {

@@ -52,7 +52,6 @@ impl Links {
 }
 
 impl Peers {
-    #[doc(hidden)]
     pub fn slow_peers(&self, now: Duration) -> Vec<NodeId> {
         let registry = self.0.read();
         let slow = registry.links.lock().slow(now);

@@ -16,22 +16,17 @@
 //! *Not here:* the content of requests (`raft`, `ingest`, `query`, `node`), the server side (`api::grpc`).
 
 mod channel;
-mod compat;
 mod compression;
 mod exchange;
 mod health;
 mod lanes;
 mod links;
-#[doc(hidden)]
 pub mod probes;
-#[doc(hidden)]
 pub mod recovery;
 mod relay;
 mod reports;
-#[doc(hidden)]
 pub mod scrape;
 #[cfg(any(test, feature = "testkit"))]
-#[doc(hidden)]
 pub mod simulated_grpc;
 mod timing;
 pub mod tls;
@@ -65,10 +60,8 @@ use crate::proto::v1::{
 };
 pub use channel::{PeerChannel, SimulatedHandler};
 pub use compression::{compress_zstd, decompress_request, decompress_zstd};
-#[doc(hidden)]
 pub use lanes::Lane;
 pub use probes::{PeerProbe, PeerProbes};
-#[doc(hidden)]
 pub use timing::Timing;
 use tls::Tls;
 
@@ -200,13 +193,11 @@ impl Peers {
         Self(Arc::new(RwLock::new(PeerRegistry { tls, ..PeerRegistry::default() })))
     }
 
-    #[doc(hidden)]
     pub fn tls(&self) -> Tls {
         self.0.read().tls.clone()
     }
 
     /// The validity of the certificate that this node presents to the others.
-    #[doc(hidden)]
     pub fn certificate(&self) -> Option<tls::Validity> {
         self.0.read().tls.validity()
     }
@@ -247,7 +238,6 @@ impl Peers {
     }
 
     /// Closes the connections on which no request has begun since the last call. Running requests finish first.
-    #[doc(hidden)]
     pub fn close_unused(&self) {
         let mut registry = self.0.write();
         registry.onward.clear();
@@ -305,19 +295,12 @@ impl Peers {
         }
     }
 
-    /// Fetches a node's clock, in milliseconds since the Unix epoch; 0 if the node does not report it.
-    pub async fn clock_of(&self, node: NodeId, timeout: Duration) -> Result<i64, PeerError> {
-        let request = RequestPayload::Statuses(StatusRequest::default());
-        Ok(self.call(node, request, timeout).await?.wall_ms)
-    }
-
     /// The last successful probe of each other node.
     pub fn probes(&self) -> PeerProbes {
         self.0.read().probes.clone()
     }
 
     /// The measured round trips and fsync times, which give deadlines.
-    #[doc(hidden)]
     pub fn timing(&self) -> Timing {
         self.0.read().probes.timing.clone()
     }
@@ -390,7 +373,6 @@ pub fn server() -> Server {
 }
 
 /// Serves the connections of `incoming`. Open ones outlive this future unless `is_temporary` is set.
-#[doc(hidden)]
 #[metrolith_macros::boxed]
 pub async fn serve(
     server: tonic::transport::server::Router,
@@ -458,9 +440,6 @@ impl tonic::service::Interceptor for IdentityInterceptor {
         Ok(request)
     }
 }
-
-#[doc(hidden)]
-pub use compat::in_peers::*;
 
 #[cfg(test)]
 mod tests {

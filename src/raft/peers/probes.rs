@@ -48,7 +48,6 @@ pub struct PeerProbe {
 #[derive(Debug, Clone, Default)]
 pub struct PeerProbes {
     nodes: Arc<RwLock<BTreeMap<NodeId, ProbedNode>>>,
-    #[doc(hidden)]
     pub timing: Timing,
 }
 
@@ -77,7 +76,6 @@ impl PeerProbes {
 
     /// Returns whether to probe a node now: if it is watched, or its last probe is older than `max_age`. Call this every
     /// [`PROBE_INTERVAL`].
-    #[doc(hidden)]
     pub fn begin_probe(&self, node: NodeId, now: Duration, max_age: Duration) -> bool {
         let mut nodes = self.nodes.write();
         let Some(known) = nodes.get_mut(&node) else { return true };
@@ -94,14 +92,12 @@ impl PeerProbes {
 
     /// Watches a node, and returns for how long it has not answered; `None` if it never has. Two round trips do not
     /// count: one that an answer needs, and one by which it may vary.
-    #[doc(hidden)]
     pub fn silence(&self, node: NodeId, now: Duration) -> Option<Duration> {
         self.watch(node);
         self.follow(node, now)
     }
 
     /// Like [`Self::silence`], but does not watch the node. A silence may then be noticed up to a second later.
-    #[doc(hidden)]
     pub fn follow(&self, node: NodeId, now: Duration) -> Option<Duration> {
         let nodes = self.nodes.read();
         let known = nodes.get(&node)?;
@@ -109,7 +105,6 @@ impl PeerProbes {
         Some(now.saturating_sub(known.alive_at.unwrap_or(now) + self.timing.last_round_trip(node) * 2))
     }
 
-    #[doc(hidden)]
     pub fn watch(&self, node: NodeId) {
         if let Some(known) = self.nodes.read().get(&node) {
             known.is_asked_about.store(true, Ordering::Relaxed);
@@ -152,14 +147,12 @@ impl PeerProbes {
 impl Peers {
     /// Probes a node, and records the result if it answers.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn probe(&self, node: NodeId, clock: &dyn Clock) {
         self.await_probe(node, clock, self.send_probe(node)).await;
     }
 
     /// Like [`Self::probe`], but goes on to measure an answer that is late. The timeout could otherwise never grow.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn probe_patiently(&self, node: NodeId, clock: &dyn Clock) {
         let mut answer = pin!(self.send_probe(node).fuse());
         self.await_probe(node, clock, &mut answer).await;

@@ -18,17 +18,14 @@ pub trait RecoveryService: Send + Sync {
 
 impl Peers {
     /// The reference is weak, because the service holds these connections.
-    #[doc(hidden)]
     pub fn serve_recovery(&self, service: Weak<dyn RecoveryService>) {
         self.0.write().recovery_service = Some(service);
     }
 
-    #[doc(hidden)]
     pub fn serves_recovery(&self) -> bool {
         self.0.read().recovery_service.is_some()
     }
 
-    #[doc(hidden)]
     pub async fn answer_recovery(&self, request: RecoveryRequest) -> Result<RecoveryReply, String> {
         let service = self.0.read().recovery_service.as_ref().and_then(Weak::upgrade);
         service.ok_or("this node is starting or stopping")?.answer(request).await
@@ -36,7 +33,6 @@ impl Peers {
 
     /// `node` may be this one.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn ask_recovery(
         &self,
         node: NodeId,

@@ -49,7 +49,6 @@ impl PeerRegistry {
 impl Peers {
     /// Chooses the way to each node, until dropped.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn route_around_cuts(self, clock: Arc<dyn Clock>) {
         let mut good_pings = BTreeMap::<NodeId, u32>::new();
         for round in 0.. {
@@ -94,7 +93,6 @@ impl Peers {
     }
 
     /// Whether `node` runs as a member of this cluster, and is reachable without a relay.
-    #[doc(hidden)]
     pub async fn answers_ping(&self, node: NodeId) -> bool {
         self.ping(node, None).await
     }
@@ -112,7 +110,6 @@ impl Peers {
     }
 
     /// Wraps this node's service, so that it also relays.
-    #[doc(hidden)]
     pub fn relaying<S>(&self, service: S) -> Relaying<S> {
         Relaying { peers: self.clone(), service }
     }

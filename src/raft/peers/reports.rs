@@ -32,7 +32,6 @@ impl Peers {
 
     /// Fetches a page of the series that `node` has newly relabelled.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn arrivals(
         &self,
         node: NodeId,
@@ -47,7 +46,6 @@ impl Peers {
 
     /// Lists or cancels the queries of `node`.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn ask_about_queries(&self, node: NodeId, request: Bytes, timeout: Duration) -> Result<Bytes, PeerError> {
         match self.call(node, RequestPayload::Queries(request), timeout).await?.payload {
             Some(ResponsePayload::Queries(reply)) => Ok(reply),

@@ -18,12 +18,10 @@ pub trait ScrapeService: Send + Sync {
 
 impl Peers {
     /// The reference is weak, because the service holds these connections.
-    #[doc(hidden)]
     pub fn serve_scrapers(&self, service: Weak<dyn ScrapeService>) {
         self.0.write().scrape_service = Some(service);
     }
 
-    #[doc(hidden)]
     pub async fn answer_scraper(&self, request: Bytes) -> ResponsePayload {
         let service = self.0.read().scrape_service.as_ref().and_then(Weak::upgrade);
         match service {
@@ -36,7 +34,6 @@ impl Peers {
 
     /// The caller must enforce `timeout` by dropping the future.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn ask_scraper(&self, node: NodeId, request: Bytes, timeout: Duration) -> Result<Bytes, PeerError> {
         match self.call(node, RequestPayload::Scrape(request), timeout).await?.payload {
             Some(ResponsePayload::Scrape(reply)) => Ok(reply),

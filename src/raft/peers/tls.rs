@@ -32,7 +32,6 @@ pub use connection::PeerConnection;
 pub use keys::TlsError;
 use keys::{TlsFiles, TlsKeys};
 use secret::SecretKeys;
-#[doc(hidden)]
 pub use validity::Validity;
 
 /// How often the files are checked for changes.
@@ -208,6 +207,3 @@ impl Certificates {
         Ok(())
     }
 }
-
-#[doc(hidden)]
-pub use crate::peers::compat::in_tls::*;

@@ -57,7 +57,6 @@ impl Peers {
         self.flush_as(node, FlushRequest::default(), timeout).await
     }
 
-    #[doc(hidden)]
     pub async fn flush_as(
         &self,
         node: NodeId,

@@ -48,7 +48,6 @@ impl Group {
         server.membership_config.nodes().count() <= 1
     }
 
-    #[doc(hidden)]
     pub fn is_quiesced(&self) -> bool {
         !self.inner.timers_enabled.load(Ordering::Relaxed)
     }

@@ -119,7 +119,6 @@ impl Group {
     }
 
     /// The measurements of this node, which give deadlines.
-    #[doc(hidden)]
     pub fn timing(&self) -> &Timing {
         &self.inner.router.timing
     }
@@ -155,7 +154,6 @@ impl Group {
 
     /// Names the entries that a crash may lose while the group has one replica. They take effect at once, and reach the
     /// disk with the node's next write. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn set_expendable(&self, is_expendable: fn(&[u8]) -> bool) {
         self.inner.log.expendable.get_or_init(|| is_expendable);
     }
@@ -409,7 +407,6 @@ impl Group {
         }
     }
 
-    #[doc(hidden)]
     pub fn unavailable(&self, reason: &str) -> RaftError {
         RaftError::Unavailable { group: self.id(), reason: reason.to_owned() }
     }

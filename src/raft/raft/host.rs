@@ -314,7 +314,6 @@ impl Host {
 
     /// The durable vote of the group's replica in this node's log.
     #[cfg(any(test, feature = "testkit"))]
-    #[doc(hidden)]
     pub fn stored_vote(&self, id: GroupId) -> Option<super::Candidacy> {
         let vote = self.inner.log.group(id)?.state.lock().vote?;
         Some((vote.leader_id.term, vote.leader_id.node_id))
@@ -380,19 +379,16 @@ impl Host {
     }
 
     /// The measurements of this node, which give deadlines.
-    #[doc(hidden)]
     pub fn timing(&self) -> &Timing {
         &self.inner.router.timing
     }
 
     /// Whether a write to the log does not return.
-    #[doc(hidden)]
     pub fn is_hung(&self) -> bool {
         self.inner.shared.is_hung()
     }
 
     /// The disk of the log.
-    #[doc(hidden)]
     pub fn disk(&self) -> Arc<dyn Disk> {
         Arc::clone(&self.inner.disk)
     }
@@ -409,13 +405,11 @@ impl Host {
 
     /// Resolves with the proof once a replica turns out to have lost what it had acknowledged. The node must then stop
     /// for good.
-    #[doc(hidden)]
     pub async fn amnesia(&self) -> String {
         self.inner.shared.amnesia.wait().await.clone()
     }
 
     /// Like [`Self::amnesia`], once a leader turns out to lack entries that a replica on this node has committed.
-    #[doc(hidden)]
     pub async fn divergence(&self) -> String {
         self.inner.shared.divergence.wait().await.clone()
     }

@@ -92,7 +92,6 @@ impl Group {
     }
 
     /// Whether the latest membership is just these voters, without learners or a change under way.
-    #[doc(hidden)]
     pub fn consists_of(&self, voters: &BTreeMap<ReplicaId, NodeId>) -> bool {
         let metrics = self.inner.server_metrics.borrow_watched();
         let members = metrics.membership_config.membership();
@@ -126,7 +125,6 @@ impl Group {
     /// Waits briefly until `replica` has the entries that this leader has now. Behind a narrow link, even a few entries
     /// take long, and a leadership transfer would stop all writes meanwhile.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn keeps_up(&self, replica: ReplicaId) -> bool {
         let last = self.inner.log.state.lock().last();
         let has_all = |metrics: &openraft::RaftMetrics<TypeConfig>| {
@@ -136,7 +134,6 @@ impl Group {
     }
 
     /// The commit time among the voters. Other nodes have no part in an election, however slow they are.
-    #[doc(hidden)]
     pub fn vote_time(&self) -> Duration {
         let metrics = self.inner.server_metrics.borrow_watched();
         let members = metrics.membership_config.membership();

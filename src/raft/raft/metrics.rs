@@ -18,10 +18,8 @@ pub(crate) type GroupLabels = [(&'static str, u64); 1];
 #[derive(Clone)]
 pub struct Metrics {
     pub(crate) log_written: Counter,
-    #[doc(hidden)]
     pub log_entries: Counter,
     pub(crate) log_fsync: Histogram,
-    #[doc(hidden)]
     pub log_slow_fsyncs: Counter,
     pub(crate) log_batch_bytes: Histogram,
     pub(crate) log_batch_entries: Histogram,
@@ -33,21 +31,18 @@ pub struct Metrics {
     pub(crate) log_truncated_bytes: Counter,
     pub(crate) proposals: Counter,
     pub(crate) proposals_failed: Counter,
-    #[doc(hidden)]
     pub read_indexes: Counter,
     pub(crate) applied: Counter,
     pub(crate) apply_lag: Family<GroupLabels, Gauge>,
     /// Number of quiesced groups.
     pub quiesced_groups: Gauge,
     pub(crate) snapshots: Counter,
-    #[doc(hidden)]
     pub snapshots_failed: Counter,
     pub(crate) snapshot_bytes: Counter,
     pub(crate) snapshot_seconds: Histogram,
 }
 
 impl Metrics {
-    #[doc(hidden)]
     pub const SLOW_FSYNC: Duration = Duration::from_millis(500);
 
     pub(super) fn record_fsync(&self, took: Duration) {

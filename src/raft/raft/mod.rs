@@ -25,7 +25,6 @@
 mod activity;
 mod codec;
 mod commit_notices;
-mod compat;
 mod context;
 mod delivery;
 mod election;
@@ -49,7 +48,6 @@ mod salvage;
 mod segment;
 mod snapshot;
 mod snapshot_sender;
-#[doc(hidden)]
 pub mod state_machine;
 mod store;
 mod summary;
@@ -62,7 +60,6 @@ mod wire;
 mod writer;
 
 #[cfg(any(test, feature = "testkit"))]
-#[doc(hidden)]
 pub mod testing;
 #[cfg(test)]
 mod tests;
@@ -71,7 +68,6 @@ pub use activity::ReplicaActivity;
 pub use error::RaftError;
 pub use group::{AppliedEntry, Group};
 pub use host::{Bootstrap, Host, HostOptions};
-#[doc(hidden)]
 pub use host::{EntryRun, LogMark, StoredSnapshot};
 pub use members::Members;
 pub use metrics::Metrics;
@@ -82,8 +78,4 @@ pub use summary::{GroupSummary, read_log};
 pub use transport::Router;
 pub use types::{GroupId, GroupKind, Peer, ReplicaId};
 #[cfg(any(test, feature = "testkit"))]
-#[doc(hidden)]
 pub use wire::{Candidacy, leader_of, vote_of};
-
-#[doc(hidden)]
-pub use compat::in_raft::*;

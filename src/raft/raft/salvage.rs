@@ -183,7 +183,6 @@ impl Salvage {
 }
 
 impl ReplaySummary {
-    #[doc(hidden)]
     pub fn last_index(&self) -> u64 {
         self.last.map_or(0, |last| last.index())
     }
@@ -331,7 +330,6 @@ impl NewLog {
 
     /// Adds a new group whose only voter is `replica`, and which has `state` as of the entry `index`.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn add_alone(
         &self,
         id: GroupId,

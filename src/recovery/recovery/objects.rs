@@ -161,7 +161,6 @@ impl Source {
         Self { bucket: bucket.clone(), name: name.into(), divergence: None, inventory: Arc::default() }
     }
 
-    #[doc(hidden)]
     pub fn uploaded(bucket: &Bucket, id: u128) -> Self {
         Self::new(bucket, format!("{UPLOADED}{id:x}"))
     }

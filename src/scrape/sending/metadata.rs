@@ -42,7 +42,7 @@ async fn refresh(context: &Context, to: &Destination) -> Result<(), String> {
     }
     let job = QueryJob { tenant, kind: QueryKind::Metadata, text: String::new(), times: None };
     let reader = Reader::UNRESTRICTED;
-    let rows = context.queries.look_up_as(&reader, job, |querier: &Querier, active: &ActiveQuery| {
+    let rows = context.queries.look_up(&reader, job, |querier: &Querier, active: &ActiveQuery| {
         querier.metadata(&active.job.tenant, None, &active.budget).boxed()
     });
     let rows = rows.await.map_err(|e| e.to_string())?.value;

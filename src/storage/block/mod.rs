@@ -20,11 +20,8 @@
 //!
 //! *Not here:* names and paths of files, the catalog, caching, retries (`store`); merging blocks (`compact`).
 
-mod compat;
-#[doc(hidden)]
 pub mod deletes;
 pub mod order;
-#[doc(hidden)]
 pub mod ranks;
 pub mod schema;
 
@@ -32,11 +29,9 @@ mod error;
 mod exemplars;
 mod histograms;
 mod hours;
-#[doc(hidden)]
 pub mod integrity;
 mod parquet;
 mod read;
-#[doc(hidden)]
 pub mod rollup_line;
 mod samples;
 mod series;
@@ -52,9 +47,7 @@ mod tests;
 pub mod format {}
 
 pub use error::{Error, Result};
-#[doc(hidden)]
 pub use exemplars::ExemplarScan;
-#[doc(hidden)]
 pub use histograms::{CountsPage, SeriesHistograms};
 pub use parquet::sparse::PART_BYTES;
 pub use read::fetch::FileRef;
@@ -66,25 +59,14 @@ pub use read::sizes::{ColumnSize, FileSizes};
 pub use read::usage::SeriesUsage;
 pub use schema::FileKind;
 pub use write::finished::{EncodedBlock, EncodedFile, FileBounds};
-#[doc(hidden)]
 pub use write::finished::{FinishedBlock, FinishedFile};
 pub use write::options::WriterOptions;
-#[doc(hidden)]
 pub use write::spool::Scratch;
 pub use write::writer::{BlockWriter, SeriesInput};
 
-#[doc(hidden)]
 pub use integrity::copies::{Damage, FileCache};
-#[doc(hidden)]
 pub use integrity::hashed::HashedBlock;
-#[doc(hidden)]
 pub use integrity::stored::{StoredFile, StoredKind, StoredName, Version};
-#[doc(hidden)]
 pub use read::open::{BlockFooters, OpenBlock};
-#[doc(hidden)]
 pub use read::pieces::{Piece, PieceCache, PieceKey};
-#[doc(hidden)]
 pub use read::selector::{SeriesCursor, SeriesRow};
-
-#[doc(hidden)]
-pub use compat::in_block::*;

@@ -323,9 +323,6 @@ fn delta_type(data_type: &DataType) -> Value {
     }
 }
 
-#[doc(hidden)]
-pub use crate::block::compat::in_schema::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -125,7 +125,6 @@ impl Head {
     }
 
     /// Counts the active series that have the labels `with`, and not those of any of `without`.
-    #[doc(hidden)]
     pub fn active_with(&self, tenant: &TenantId, with: &str, without: &[&str]) -> u64 {
         if with.is_empty() && without.is_empty() {
             return self.active_series(tenant);
@@ -135,14 +134,12 @@ impl Head {
     }
 
     /// Like [`Self::active_series`], without the retired ones.
-    #[doc(hidden)]
     #[inline]
     pub fn active_in_head(&self, tenant: &TenantId) -> u64 {
         self.tenant(tenant).map_or(0, |n| self.tenants[n.0 as usize].activity.active)
     }
 
     /// Every `step`th of the active series that have some labels, oldest first.
-    #[doc(hidden)]
     pub fn sample_active(&self, tenant: &TenantId, labels: &str, step: u64) -> Vec<Labels> {
         let ids = self.active_ids(tenant, labels).unwrap_or_default();
         ids.iter().step_by(step as usize).filter_map(|id| Some(self.labels_of(self.series_by_id(id)?))).collect()
@@ -154,7 +151,6 @@ impl Head {
     }
 
     /// Whether the head has a series with this hash, or has recently retired one, even if that is released.
-    #[doc(hidden)]
     pub fn knows_hash(&self, tenant: &TenantId, hash: u64) -> bool {
         let has_hash = |id| self.series_by_id(id).is_some_and(|series| series.hash == hash);
         self.by_labels.find_exact(hash, has_hash).is_some()

@@ -25,7 +25,6 @@ impl HeadReader<'_> {
     }
 
     /// Like [`HeadReader::label_pairs`], for the series whose hashes are not in `seen`. Adds them to it.
-    #[doc(hidden)]
     pub fn unseen_label_pairs<E>(
         &mut self,
         matchers: &[Matcher],

@@ -14,13 +14,11 @@ use super::exemplars::ExemplarEntry;
 use super::window::window_of;
 
 impl Head {
-    #[doc(hidden)]
     pub fn carries_exemplars(&self) -> bool {
         self.carries_exemplars
     }
 
     /// Starts carrying exemplars, and finds carriers for those whose generation no sample has opened.
-    #[doc(hidden)]
     pub fn start_carrying_exemplars(&mut self) {
         self.carries_exemplars = true;
         for at in 0..self.tenants.len() {

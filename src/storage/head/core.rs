@@ -103,9 +103,7 @@ pub struct Head {
     pub(super) windows: HeadWindows,
     pub(super) totals: Totals,
     /// Not a part of the head's own snapshot.
-    #[doc(hidden)]
     pub outbox: Outbox,
-    #[doc(hidden)]
     pub trash: BTreeMap<BagId, Bytes>,
     pub(super) reduced: Reduced,
     pub(super) next_id: u32,
@@ -210,7 +208,6 @@ impl Head {
     }
 
     /// Like [`Head::lookup_all`], for label sets that are already hashed.
-    #[doc(hidden)]
     pub fn lookup_keys(&self, tenant: TenantIdx, keys: &[SeriesKey]) -> impl Iterator<Item = Option<SeriesId>> {
         self.by_labels.find_all(tenant.0, keys).map(|id| id.map(SeriesId))
     }
@@ -285,7 +282,6 @@ impl Head {
         })
     }
 
-    #[doc(hidden)]
     pub fn series_count(&self) -> usize {
         self.series
     }

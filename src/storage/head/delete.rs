@@ -33,7 +33,6 @@ impl Head {
     }
 
     /// Like [`Self::delete`]. With the version of a delete, puts what it removes into the trash.
-    #[doc(hidden)]
     pub fn delete_to_trash(&mut self, name: &TenantId, ids: &RoaringBitmap, range: TimeRange, version: Option<u64>) {
         let Some(tenant) = self.tenant(name) else { return };
         let (mut empty_slots, mut bags) = (Vec::new(), BagWriter::default());

@@ -58,7 +58,6 @@ impl SeriesEnds {
 
 impl Head {
     /// Remembers the ends of a generation that has just been closed for the flush `sequence`. O(series).
-    #[doc(hidden)]
     pub fn remember_ends(&mut self, sequence: u64, window_start: i64, generation: u32) {
         let range = TimeRange::new(window_start, window_start.saturating_add(WINDOW_MS - 1));
         let series = self.slab.iter_mut().filter_map(|(_, series)| {
@@ -70,7 +69,6 @@ impl Head {
     }
 
     /// The ends of the series of all tenants in a recent flush.
-    #[doc(hidden)]
     #[inline]
     pub fn ends_of(&self, sequence: u64, window_start: i64) -> Option<Arc<SeriesEnds>> {
         let found = self.flush_ends.iter().find(|(of, ends)| (*of, ends.range.start) == (sequence, window_start));

@@ -59,7 +59,6 @@ impl WindowSeries {
     }
 
     /// Clears both outputs. Fills `runs` if the series has only histograms that came in order, and otherwise `others`.
-    #[doc(hidden)]
     pub fn decode_either(&self, runs: &mut HistogramRuns, others: &mut Columns) -> Result<(), Error> {
         runs.clear();
         others.clear();
@@ -68,7 +67,6 @@ impl WindowSeries {
     }
 
     /// Divides the samples among periods of whole windows. Each part comes with the number of its period, and its times.
-    #[doc(hidden)]
     pub fn by_period(mut self, period_ms: i64) -> Vec<(i64, TimeRange, Self)> {
         let period = |chunk: &Chunk| chunk.first_t().div_euclid(period_ms);
         self.chunks.sort_by_key(Chunk::first_t);
@@ -161,7 +159,6 @@ impl Head {
     }
 
     /// Like [`Head::close`], for many windows at the cost of one. Returns the start and generation of each closed one.
-    #[doc(hidden)]
     pub fn close_all(&mut self, starts: &[i64]) -> Vec<(i64, u32)> {
         let close = |start: &i64| Some((*start, self.windows.close(window_of(*start)?)?));
         let closed = Vec::from_iter(starts.iter().filter_map(close));
@@ -181,13 +178,11 @@ impl Head {
 
     /// Like [`Head::window_snapshot`], for a closed generation, and yields to writers. The result may lack samples that
     /// are deleted or flushed meanwhile, and has nothing that is written meanwhile.
-    #[doc(hidden)]
     pub fn copy_window(shared: &mut dyn SharedHead, start: i64, generation: u32) -> WindowSnapshot {
         Self::copy_windows(shared, &[(start, generation)])
     }
 
     /// Like [`Head::copy_window`], for many windows. The copy is named after the first.
-    #[doc(hidden)]
     pub fn copy_windows(shared: &mut dyn SharedHead, windows: &[(i64, u32)]) -> WindowSnapshot {
         let (start, generation) = windows.first().copied().unwrap_or_default();
         let mut out = WindowSnapshot { start, generation, tenants: Vec::new() };
@@ -236,7 +231,6 @@ impl Head {
     }
 
     /// Like [`Head::mark_flushed`], for many windows at the cost of one.
-    #[doc(hidden)]
     pub fn mark_all_flushed(&mut self, windows: &[(i64, u32)]) -> bool {
         let mut generations = Generations::of(windows);
         generations.0.retain(|(window, generation)| self.windows.remove(*window, *generation));

@@ -23,22 +23,18 @@ pub(super) struct History {
 
 impl Head {
     /// The most windows that one append of history may open.
-    #[doc(hidden)]
     pub const HISTORY_WINDOWS: usize = MAX_WINDOWS / 8;
 
     /// Sets whether the following appends are of history.
-    #[doc(hidden)]
     pub fn set_appending_history(&mut self, is_history: bool) {
         self.history.is_appending = is_history;
     }
 
-    #[doc(hidden)]
     pub fn has_room_for_history(&self) -> bool {
         self.windows.list().len() < FULL_WINDOWS
     }
 
     /// Estimates the memory of the windows before `end`, and of the series that only they need.
-    #[doc(hidden)]
     pub fn history_bytes(&self, end: i64) -> u64 {
         let windows = self.windows.list().iter().take_while(|window| window.start < end);
         windows
@@ -48,7 +44,6 @@ impl Head {
     }
 
     /// Whether windows before `end` are open, and no earlier flush is under way.
-    #[doc(hidden)]
     pub fn can_flush_history(&self, end: i64) -> bool {
         let windows = self.windows.list();
         windows.first().is_some_and(|first| first.start < end) && windows.iter().all(|w| w.state == WindowState::Open)

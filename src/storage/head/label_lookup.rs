@@ -37,7 +37,6 @@ impl HeadReader<'_> {
     }
 
     /// Like [`HeadReader::label_names`], but may leave out the known names.
-    #[doc(hidden)]
     pub fn further_label_names(
         &mut self,
         matchers: &[Matcher],
@@ -100,7 +99,6 @@ impl HeadReader<'_> {
     }
 
     /// Like [`HeadReader::label_values`], but leaves out the known values, and repeats one until it is known.
-    #[doc(hidden)]
     pub fn further_label_values<E>(
         &mut self,
         name: &str,

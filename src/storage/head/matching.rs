@@ -61,7 +61,6 @@ pub(super) fn infallible<T>(outcome: Result<T, Infallible>) -> T {
 
 impl HeadReader<'_> {
     /// Like [`HeadReader::matching`]. `known` is an earlier result for the same tenant and matchers, of any head.
-    #[doc(hidden)]
     pub fn matches(&mut self, matchers: &[Matcher], known: Option<&Arc<HeadMatches>>) -> Arc<HeadMatches> {
         let (token, next_id) = (self.token(), self.head().next_id);
         let ids = match known.filter(|known| known.token == token) {

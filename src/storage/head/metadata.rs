@@ -154,7 +154,6 @@ impl HeadReader<'_> {
 
 impl Head {
     /// Whether a row that is sent now need not be logged.
-    #[doc(hidden)]
     pub fn has_metadata(&self, tenant: TenantIdx, row: &MetadataRow, now_ms: Option<i64>) -> bool {
         let rows = self.tenants[tenant.0 as usize].metadata.of(&row.metric);
         let renewal_ms = if rows.len() > 1 { RIVAL_RENEWAL_MS } else { RENEWAL_MS };
@@ -162,7 +161,6 @@ impl Head {
     }
 
     /// Like [`Self::put_metadata`], with the time at which the row was sent.
-    #[doc(hidden)]
     #[inline]
     pub fn put_metadata_at(&mut self, tenant: &TenantId, row: MetadataRow, sent_ms: Option<i64>) -> bool {
         let tenant = self.tenant_or_create(tenant);
@@ -170,18 +168,15 @@ impl Head {
     }
 
     /// Whether [`Self::expire_metadata`] would change anything. Both visit every row.
-    #[doc(hidden)]
     pub fn has_metadata_to_expire(&self, now_ms: i64) -> bool {
         let mut rows = self.tenants.iter().flat_map(|tenant| tenant.metadata.iter());
         rows.any(|stored| !stored.is_within(LIFETIME_MS, now_ms))
     }
 
-    #[doc(hidden)]
     pub fn expire_metadata(&mut self, now_ms: i64) {
         self.tenants.iter_mut().for_each(|tenant| tenant.metadata.expire(now_ms));
     }
 
-    #[doc(hidden)]
     pub fn delete_metadata(&mut self, tenant: &TenantId, metric: &str) {
         let Some(tenant) = self.tenant(tenant) else { return };
         let store = &mut self.tenants[tenant.0 as usize].metadata;
@@ -189,14 +184,12 @@ impl Head {
     }
 
     /// The rows of each metric of each tenant.
-    #[doc(hidden)]
     pub fn all_metadata(&self) -> Vec<(TenantId, Vec<StoredRow>)> {
         let tenants = self.tenants.iter();
         tenants.flat_map(|tenant| tenant.metadata.rows.values().map(|rows| (tenant.id.clone(), rows.clone()))).collect()
     }
 
     /// Takes the rows of one metric from an earlier epoch, unless the metric has been sent since.
-    #[doc(hidden)]
     pub fn adopt_metadata(&mut self, tenant: &TenantId, rows: Vec<StoredRow>) {
         let Some(metric) = rows.first().map(|first| Arc::clone(&first.row.metric)) else { return };
         let tenant = self.tenant_or_create(tenant);
@@ -208,7 +201,6 @@ impl Head {
     }
 
     /// A tenant's rows that were last logged at `end_ms` or before.
-    #[doc(hidden)]
     pub fn metadata_until(&self, tenant: &TenantId, end_ms: i64) -> Vec<MetadataRow> {
         let Some(tenant) = self.tenant(tenant) else { return Vec::new() };
         let rows = self.tenants[tenant.0 as usize].metadata.iter();

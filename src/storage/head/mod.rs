@@ -34,7 +34,6 @@ mod by_labels;
 mod capture;
 mod cardinality;
 mod carriers;
-mod compat;
 mod core;
 mod delete;
 mod ends;
@@ -47,7 +46,6 @@ mod keys;
 mod label_lookup;
 mod late;
 mod matching;
-#[doc(hidden)]
 pub mod messages;
 mod metadata;
 mod ooo;
@@ -74,45 +72,30 @@ mod watermark;
 mod window;
 
 pub use append::Verdict;
-#[doc(hidden)]
 pub use by_labels::SeriesKey;
-#[doc(hidden)]
 pub use capture::Capture;
 pub use core::{Head, HeadOptions, HeadUsage, TenantIdx, TenantStats};
-#[doc(hidden)]
 pub use ends::SeriesEnds;
 pub use exemplars::SeriesExemplars;
 pub use flush::{TenantWindow, WindowSeries, WindowSnapshot};
 pub use late::LateSamples;
-#[doc(hidden)]
 pub use matching::HeadMatches;
-#[doc(hidden)]
 pub use metadata::StoredRow;
 pub use part::{HeadPart, HeadPartKind, PartReader};
-#[doc(hidden)]
 pub use reader::HeadToken;
 pub use reader::{HeadReader, SharedHead};
 pub use reduced::LabelPairs;
-#[doc(hidden)]
 pub use reduced::Outline;
-#[doc(hidden)]
 pub use reduction::Reduction;
 pub use repack::{RepackBatch, RepackedChunks};
 pub use restore::RestoreError;
-#[doc(hidden)]
 pub use select::Extract;
 pub use selected::HeadSeries;
 pub use snapshot::HeadSnapshot;
-#[doc(hidden)]
 pub use snapshot::SnapshotFormat;
-#[doc(hidden)]
 pub use totals::{DecodedTotals, DeltaSection, EncodedTotal, MAX_DELTA_AGE_MS};
-#[doc(hidden)]
 pub use trash::{BagId, BagReader};
 pub use window::{WindowInfo, WindowState};
-
-#[doc(hidden)]
-pub use compat::in_head::*;
 
 #[cfg(test)]
 mod tests;

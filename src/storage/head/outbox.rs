@@ -203,7 +203,6 @@ impl Parcel {
 
 impl Head {
     /// Appends the canonical labels of a series in a tenant's parcels. Returns `false` if no parcel in memory has it.
-    #[doc(hidden)]
     pub fn write_queued_labels(&self, tenant: &str, id: u32, out: &mut String) -> bool {
         if let Some(series) = self.series_by_id(id) {
             let list = self.labels.get(series.labels_at, series.label_count);

@@ -64,7 +64,6 @@ pub struct HeadPart {
 
 impl HeadPart {
     /// Adds the tenant's watermark, before the end section.
-    #[doc(hidden)]
     pub fn with_watermark(mut self, watermark: Option<Watermark>) -> Self {
         if let Some(Watermark { t, since }) = watermark {
             let mut section = SnapshotSection::new(SectionTag::Watermark);
@@ -110,7 +109,6 @@ impl HeadReader<'_> {
     }
 
     /// Like [`HeadReader::part`]. With a `reduction`, the part answers only that read.
-    #[doc(hidden)]
     pub fn reduced_part<E>(
         &mut self,
         (kind, reduction): (HeadPartKind<'_>, Option<Reduction<'_>>),

@@ -84,7 +84,6 @@ impl<'a> HeadReader<'a> {
     }
 
     /// The head's token. It changes when the head removes series or is restored.
-    #[doc(hidden)]
     #[inline]
     pub fn token(&self) -> HeadToken {
         HeadToken(Arc::clone(&self.head().layout_token))

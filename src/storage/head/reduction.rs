@@ -26,7 +26,6 @@ pub enum Reduction<'a> {
 
 impl HeadReader<'_> {
     /// Calls `visit` for every series that `select` would return. An error from `visit` aborts.
-    #[doc(hidden)]
     pub fn outlines<E>(
         &mut self,
         matchers: &[Matcher],

@@ -91,7 +91,6 @@ impl HeadReader<'_> {
 
     /// Like [`HeadReader::select_within`]. `known_labels` receives the id of each returned series, and may supply its
     /// labels.
-    #[doc(hidden)]
     pub fn select_series<E>(
         &mut self,
         HeadMatches { ids, .. }: &HeadMatches,

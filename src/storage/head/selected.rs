@@ -45,7 +45,6 @@ impl HeadSeries {
     }
 
     /// Like [`HeadSeries::into_cursor`], and returns the labels too.
-    #[doc(hidden)]
     pub fn into_parts(self) -> (Labels, ChunkCursor) {
         (self.labels, self.cursor)
     }

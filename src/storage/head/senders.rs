@@ -15,7 +15,6 @@ const SILENCE_MS: i64 = 300_000;
 
 impl Head {
     /// Whether a sample at `t` with this start timestamp would mix with those of the series' holder.
-    #[doc(hidden)]
     #[inline]
     pub fn is_of_second_sender(&self, id: SeriesId, t: i64, start: i64) -> bool {
         let Some(series) = self.ids.get(id.0).and_then(|slot| self.slab.get(slot)) else { return false };

@@ -25,14 +25,12 @@ pub struct Watermark {
 }
 
 impl Head {
-    #[doc(hidden)]
     #[inline]
     pub fn watermark(&self, tenant: &TenantId) -> Option<Watermark> {
         self.tenants[self.tenant(tenant)?.0 as usize].watermark
     }
 
     /// Withdraws the watermark if the limit admits any of `times` before it. Call it before appending these samples.
-    #[doc(hidden)]
     pub fn check_watermark(&mut self, tenant: &TenantId, ooo_limit_ms: i64, mut times: impl Iterator<Item = i64>) {
         let Some(tenant) = self.tenant(tenant).map(|at| &mut self.tenants[at.0 as usize]) else { return };
         let oldest = tenant.newest.saturating_sub(ooo_limit_ms);
@@ -41,7 +39,6 @@ impl Head {
     }
 
     /// Raises or starts the watermark, after the samples at `position` have been appended.
-    #[doc(hidden)]
     #[inline]
     pub fn advance_watermark(&mut self, tenant: &TenantId, ooo_limit_ms: i64, position: LogPosition) {
         let Some(tenant) = self.tenant(tenant).map(|at| &mut self.tenants[at.0 as usize]) else { return };
@@ -53,7 +50,6 @@ impl Head {
 
     /// Tells this restored state from one with other history. A new sample changes the count of samples, until a flush
     /// changes the `last_flush`.
-    #[doc(hidden)]
     pub fn mark_restored(&mut self, last_flush: u64) {
         let since = (RESTORED, last_flush << 40 ^ self.stats().samples);
         self.tenants.iter_mut().for_each(|tenant| tenant.watermark = Some(Watermark { t: i64::MIN, since }));

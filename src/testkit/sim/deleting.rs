@@ -178,7 +178,7 @@ impl Client {
     }
 
     async fn settled(&self, process: &SimProcess) -> Option<Settled> {
-        let active = process.queries.begin_as(&Reader::UNRESTRICTED, self.job());
+        let active = process.queries.begin(&Reader::UNRESTRICTED, self.job());
         let request = process.queries.querier.settled(&self.tenant, &active.budget, process.queries.now_ms());
         tokio::time::timeout(REQUEST_TIMEOUT, request).await.ok()?.ok()
     }
@@ -234,7 +234,7 @@ impl Client {
 
     /// A look-up lists every series with a sample, and none that was deleted whole.
     async fn check_look_up(&self, process: &SimProcess, node: u64) {
-        let active = process.queries.begin_as(&Reader::UNRESTRICTED, self.job());
+        let active = process.queries.begin(&Reader::UNRESTRICTED, self.job());
         let request = process.queries.querier.series(&self.tenant, &[], TimeRange::all(), &active.budget);
         let Ok(Ok(listed)) = tokio::time::timeout(REQUEST_TIMEOUT, request).await else { return };
         if !process.alive.load(Ordering::Relaxed) {

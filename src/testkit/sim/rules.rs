@@ -164,7 +164,7 @@ impl InlineEvaluator {
     fn source(&self, tenant: TenantId, text: String, times: Times) -> TenantSource {
         let active = self
             .0
-            .begin_as(&Reader::UNRESTRICTED, QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) });
+            .begin(&Reader::UNRESTRICTED, QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) });
         self.0.querier.source(&active)
     }
 }

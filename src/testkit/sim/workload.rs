@@ -148,7 +148,7 @@ pub(super) async fn select_series(
     range: TimeRange,
 ) -> Result<Vec<(Labels, Vec<(i64, f64)>)>, Error> {
     let job = QueryJob { tenant, kind: QueryKind::Series, text: String::new(), times: None };
-    let active = process.queries.begin_as(&Reader::UNRESTRICTED, job);
+    let active = process.queries.begin(&Reader::UNRESTRICTED, job);
     let source = process.queries.querier.source(&active);
     let (mut result, mut chunk) = (Vec::new(), Columns::default());
     for mut series in source.select(&SelectRequest { matchers: vec![matcher], sight: range.into() }).await?.series {

@@ -19,7 +19,6 @@ impl Error {
     }
 
     /// Whether memory was short, so that the same input may succeed later.
-    #[doc(hidden)]
     pub fn is_shortage(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::OutOfMemory)
     }

@@ -13,7 +13,6 @@ mod compression;
 pub mod dump;
 mod error;
 pub mod export;
-#[doc(hidden)]
 pub mod rollups;
 pub mod tsdb;
 

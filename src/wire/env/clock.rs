@@ -23,7 +23,6 @@ pub const CLOCK_TOLERANCE_MS: i64 = 10_000;
 
 /// The time until the next multiple of `period`. Periodic checks that wait for it wake the process together, and waking
 /// is most of the cost of an idle node.
-#[doc(hidden)]
 pub fn until_next(period: Duration, clock: &dyn Clock) -> Duration {
     let period_ms = (period.as_millis() as i64).max(1);
     Duration::from_millis((period_ms - clock.now_ms().rem_euclid(period_ms)).unsigned_abs())
@@ -66,7 +65,7 @@ pub struct SystemClock {
 
 impl SystemClock {
     /// Creates a clock whose monotonic time starts now.
-    #[allow(clippy::disallowed_methods, reason = "the one place that reads the machine's clock")]
+    #[expect(clippy::disallowed_methods, reason = "the one place that reads the machine's clock")]
     pub fn new() -> Self {
         Self { origin: Instant::now() }
     }
@@ -79,7 +78,7 @@ impl Default for SystemClock {
 }
 
 impl Clock for SystemClock {
-    #[allow(clippy::disallowed_methods, reason = "the one place that reads the machine's clock")]
+    #[expect(clippy::disallowed_methods, reason = "the one place that reads the machine's clock")]
     fn now_ms(&self) -> i64 {
         if let Some(machine) = machine::current() {
             return machine.now_ms();

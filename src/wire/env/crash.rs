@@ -49,7 +49,6 @@ thread_local! {
 }
 
 /// A [`point`] at which a simulation can kill `node`, too.
-#[doc(hidden)]
 pub fn point_on(node: NodeId, name: &'static str) {
     point(name);
     OBSERVER.with_borrow(|observer| observer.iter().for_each(|observe| observe(node, name)));
@@ -57,7 +56,6 @@ pub fn point_on(node: NodeId, name: &'static str) {
 
 /// Makes [`point_on`] call `observer` on this thread, which runs all nodes of a simulation.
 #[cfg(any(test, feature = "testkit"))]
-#[doc(hidden)]
 pub fn observe(observer: impl Fn(NodeId, &'static str) + 'static) {
     OBSERVER.set(Some(Box::new(observer)));
 }

@@ -14,34 +14,21 @@
 
 mod backoff;
 pub mod clock;
-mod compat;
 pub mod crash;
-#[doc(hidden)]
 pub mod descriptors;
-#[doc(hidden)]
 pub mod disk;
-#[doc(hidden)]
 pub mod durations;
-#[doc(hidden)]
 pub mod long_work;
-#[doc(hidden)]
 pub mod machine;
-#[doc(hidden)]
 pub mod names;
-#[doc(hidden)]
 pub mod rng;
 mod state_file;
-#[doc(hidden)]
 pub mod warm_threads;
-#[doc(hidden)]
 pub mod work;
 
-#[doc(hidden)]
 pub use backoff::Backoff;
 pub use clock::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock};
 pub use disk::{Disk, DiskFile, SimDisk, SystemDisk};
-#[doc(hidden)]
 pub use long_work::LongLock;
 pub use rng::{Rng, SeededRng, SystemRng};
-#[doc(hidden)]
 pub use state_file::StateFile;

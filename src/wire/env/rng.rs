@@ -71,9 +71,6 @@ impl Rng for SeededRng {
     }
 }
 
-#[doc(hidden)]
-pub use crate::env::compat::in_rng::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -110,9 +110,6 @@ where
     run_blocking(move || runtime.wait_for(work)).await
 }
 
-#[doc(hidden)]
-pub use crate::env::compat::in_work::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -60,7 +60,6 @@ pub struct Sample<'a> {
     pub histogram: Option<&'a Histogram>,
     pub timestamp: Option<i64>,
     /// The start timestamp, or 0 if absent.
-    #[doc(hidden)]
     pub start: i64,
     pub exemplars: &'a [Exemplar],
 }

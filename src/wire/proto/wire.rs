@@ -102,7 +102,6 @@ impl fmt::Display for WireError {
 impl WireError {
     /// Names the message type, unless an inner message was named already.
     #[cold]
-    #[doc(hidden)]
     pub fn inside(mut self, message: &'static str) -> Self {
         if self.message.is_empty() {
             self.message = message;

@@ -1,13 +1,10 @@
-//! Queries whose shares run on a peer: with any options, in little memory, during a reshard and during an upgrade.
+//! Queries whose shares run on a peer: with any options, in little memory, and during a reshard.
 //!
 //! *Not here:* divisions that no placement of shards gives (`pieces`).
 
 use metrolith::env::Rng as SeedRng;
-use metrolith::promql::exec::cells::Cells;
 use metrolith::promql::exec::error::Error as EvalError;
-use metrolith::promql::exec::partial;
 use metrolith::promql::exec::result::QueryResult;
-use metrolith::promql::operator::AggregateOp;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 
@@ -24,7 +21,7 @@ fn asker(world: &World, setup: Setup) -> Arc<Queries> {
 }
 
 async fn answer(node: &Arc<Queries>, request: QueryRequest) -> EvalResult {
-    let response = node.run(QueryRequest { no_cache: true, ..request }).await;
+    let response = run(&node, QueryRequest { no_cache: true, ..request }).await;
     response.map(|response| QueryResult::clone(&response.result)).map_err(|e| EvalError::Query(e.to_string()))
 }
 
@@ -150,33 +147,4 @@ async fn a_series_in_two_epochs_is_evaluated_once_with_all_its_samples() {
             assert!(shares.take().1 > 0, "{text} {setup:?}");
         }
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn during_an_upgrade_a_node_sends_no_shares_and_answers_fragments() {
-    let (world, shares) = (with_teams(World::of(views(SHARES_LEVEL - 1, 0)).await, 30, 1), Traffic::default());
-    let (full, evaluate) = (world.full_node(), with_fragment_traffic(world.evaluate(), shares.clone()));
-    let setup = Setup { shard_mask: 0b0001, max_bytes: AMPLE_BYTES, samples_per_node: 1 };
-    let node = world.node(setup, world.read_head_rpc(), Some(evaluate));
-    for text in SHAPES {
-        assert_eq!(run_and_count(&node, text, NOW).await.0, run_and_count(&full, text, NOW).await.0, "{text}");
-    }
-    assert_eq!(shares.take(), (0, 0));
-
-    let mut total = 0.0;
-    for shard_ids in [vec![0, 1], vec![2, 3]] {
-        let request = EvaluateRequest { query: "sum(x)".into(), shard_ids, ..fragment_request() };
-        let mut reader = partial::Reader::new(vec![partial::Shape { op: AggregateOp::Sum, steps: 1 }]);
-        for reply in node.evaluate(request).collect::<Vec<EvaluateReply>>().await {
-            assert_eq!(reply.failure, None);
-            let chunk =
-                if reply.raw_bytes == 0 { reply.data.to_vec() } else { zstd::decode_all(&reply.data[..]).unwrap() };
-            reader.read(&chunk, &mut |_| Ok(())).unwrap();
-        }
-        for row in reader.finish().unwrap().remove(0).rows {
-            let Cells::Sum { sum, c } = &row.cells else { panic!("{row:?}") };
-            total += sum[0] + c[0];
-        }
-    }
-    assert_eq!(total, f64::from((0..30).sum::<i32>()));
 }

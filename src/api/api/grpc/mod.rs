@@ -63,7 +63,6 @@ impl PeerService {
     }
 
     /// A server for this service, which also relays for `peers`.
-    #[doc(hidden)]
     pub fn router(self, peers: &Peers) -> tonic::transport::server::Router {
         crate::peers::server().add_service(peers.relaying(self.server()))
     }
@@ -138,6 +137,3 @@ impl peer_server::Peer for PeerService {
         Ok(Response::new(join::join(&self.meta, request.into_inner()).await))
     }
 }
-
-#[doc(hidden)]
-pub use crate::api::compat::in_grpc::*;

@@ -78,14 +78,11 @@ pub use access::{WebConfig, WebError};
 #[cfg(any(test, feature = "testkit"))]
 pub use alertmanager::decode_arbitrary as decode_arbitrary_alerts;
 pub use app::{App, AppState, ProcessInfo, RulerHandles};
-#[doc(hidden)]
 pub use rules::ruler::reload_all;
 pub use server::serve;
-#[doc(hidden)]
 pub use server::{serve_on_machine, serve_with_prefix};
 pub use startup::StartupRouter;
 pub use status::event_streams::EventStreams;
-#[doc(hidden)]
 pub use status::prometheus::REVISION;
 pub use status::readiness::Readiness;
 pub use write::dumps::MAX_CONCURRENT_IMPORTS;
@@ -163,7 +160,6 @@ fn reload_routes() -> Router<App> {
 }
 
 /// The routes for an import that the node runs by itself. They need no login, so no socket may serve them.
-#[doc(hidden)]
 pub fn own_import_router(app: App) -> Router {
     Router::new().nest("/api/v1/admin", admin::tenant_routes()).with_state(app)
 }
@@ -245,6 +241,3 @@ fn admin_routes() -> Router<App> {
         .layer(from_fn(access::require_admin))
         .merge(admin::tenant_routes().route_layer(from_fn(access::require_tenant_admin)))
 }
-
-#[doc(hidden)]
-pub use crate::api::compat::in_http::*;

@@ -31,7 +31,6 @@ impl StartupRouter {
     }
 
     /// Sets what the node tells its clients that it is doing.
-    #[doc(hidden)]
     pub fn set_progress(&self, progress: Option<String>) {
         *self.progress.lock() = progress;
     }

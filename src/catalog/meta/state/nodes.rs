@@ -41,7 +41,6 @@ impl State {
     }
 
     /// Unlike `!has_node`, this is false in a replica that has yet to learn of the node.
-    #[doc(hidden)]
     pub fn has_removed(&self, node: NodeId) -> bool {
         node.0 < self.next_node && !self.has_node(node)
     }
@@ -56,7 +55,6 @@ impl State {
     }
 
     /// Fails with the names of the outdated nodes unless the cluster has reached `level`.
-    #[doc(hidden)]
     pub fn require_level(&self, level: u32) -> Result<(), Error> {
         if self.protocol_level() >= level {
             return Ok(());
@@ -68,14 +66,12 @@ impl State {
 
     /// The shards that may hold samples, ascending. An emptied one may be abandoned, and stays listed for as long as
     /// another of its epoch has samples to send.
-    #[doc(hidden)]
     pub fn live_shards(&self) -> impl Iterator<Item = GroupId> + '_ {
         let all = self.epochs.iter().flat_map(|map| map.ids().map(|shard| shard_group(map.epoch, shard)));
         all.filter(|group| !self.emptied.contains(group))
     }
 
     /// Whether a shard may hold series of a tenant. True for a shard of an unknown epoch.
-    #[doc(hidden)]
     pub fn may_hold(&self, group: GroupId, tenant: &TenantId) -> bool {
         let Some((epoch, shard)) = shard_of_group(group) else { return true };
         self.epochs.iter().find(|map| map.epoch == epoch).is_none_or(|map| self.tenant_map(*map, tenant).uses(shard))

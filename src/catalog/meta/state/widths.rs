@@ -34,18 +34,15 @@ impl State {
         TenantMap { is_by_key: self.is_by_key(map.epoch), splits: self.splits_of(map.epoch, tenant), ..initial }
     }
 
-    #[doc(hidden)]
     pub fn is_by_key(&self, epoch: Epoch) -> bool {
         self.first_epoch_by_key.is_some_and(|first| first <= epoch)
     }
 
-    #[doc(hidden)]
     pub fn splits_of(&self, epoch: Epoch, tenant: &TenantId) -> Splits {
         self.splits.get(&epoch).and_then(|splits| splits.get(tenant)).cloned().unwrap_or_default()
     }
 
     /// The widths of the newest epoch. That of a spread tenant is `u32::MAX`, so it stays spread over more shards.
-    #[doc(hidden)]
     pub fn newest_widths(&self) -> Widths {
         let epoch = &self.shard_map.epoch;
         let spread = self.spread.get(epoch)?.iter().map(|tenant| (tenant.clone(), u32::MAX));
@@ -60,14 +57,12 @@ impl State {
     }
 
     /// Whether a tenant fits one shard, and is one of many.
-    #[doc(hidden)]
     pub fn is_minor(&self, tenant: &TenantId) -> bool {
         self.tables.len() > HANDFUL && self.tenant_map(self.shard_map, tenant).width() == 1
     }
 
     /// The tables that are worth reading after each commit, with their versions: those of all but the minor tenants.
     /// If these are too many to keep in memory, only the `loaded` ones.
-    #[doc(hidden)]
     pub fn followed_tables(&self, loaded: &Tables) -> Vec<(&TenantId, u64)> {
         let mut tables = Vec::from_iter(self.tables.iter().filter(|(tenant, _)| !self.is_minor(tenant)));
         if tables.len() > FEW_TABLES {

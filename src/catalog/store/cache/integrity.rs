@@ -49,7 +49,6 @@ impl CachedStore {
         self.integrity.metrics.files.inc_by(u64::from(matches!(error, object_store::Error::NotFound { .. })));
     }
 
-    #[doc(hidden)]
     pub fn with_integrity(self, integrity: Integrity) -> Self {
         Self { integrity, ..self }
     }

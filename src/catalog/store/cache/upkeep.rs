@@ -33,7 +33,6 @@ impl UseMarks {
 impl CachedStore {
     /// Puts bytes of a file that this node has uploaded on the disk. They must consist of whole parts, or end the file.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn keep(&self, path: &Path, offset: u64, bytes: &[u8]) {
         let Some(directory) = &self.inner.directory else { return };
         let (file, cache, mut parts) = (self.file_key(path), &self.inner.cache, offset / CACHE_PART_BYTES..);
@@ -47,14 +46,12 @@ impl CachedStore {
     }
 
     /// Drops a file of `size` bytes that no table lists any more.
-    #[doc(hidden)]
     pub fn forget(&self, path: &Path, size: u64) {
         let file = self.file_key(path);
         (0..size.div_ceil(CACHE_PART_BYTES)).for_each(|part| self.inner.cache.remove(&CachePartKey { file, part }));
     }
 
     /// Evicts the parts that were not read since the last call from the memory.
-    #[doc(hidden)]
     pub async fn release_unused(&self) {
         let used = &self.inner.used;
         if self.inner.directory.is_some() {
@@ -65,7 +62,6 @@ impl CachedStore {
 
     /// The argument of the last [`CachedStore::erase`]; `None` if there is no disk cache, or during shutdown.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn erased_deletes(&self) -> Option<ErasedDeletes> {
         let inner = Arc::clone(&self.inner);
         work::offload(async move { inner.directory.as_ref().map(CacheDirectory::erased_deletes) }).await.ok()?
@@ -73,7 +69,6 @@ impl CachedStore {
 
     /// Empties the cache and removes its bytes from the disk. Removing single entries would leave their bytes there.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn erase(&self, erased: ErasedDeletes) -> Result<(), Error> {
         let Some(directory) = &self.inner.directory else { return Ok(()) };
         let error = |reason: String| Error::Cache { path: directory.path.display().to_string(), reason };

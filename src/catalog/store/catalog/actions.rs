@@ -95,7 +95,6 @@ impl FileStats {
         Self::of_bounds(file.rows, &file.stats)
     }
 
-    #[doc(hidden)]
     pub fn of_finished(file: &block::FinishedFile) -> Self {
         Self::of_bounds(file.rows, &file.stats)
     }
@@ -140,7 +139,6 @@ pub struct RemoveFile {
 /// One JSON line of a log entry.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[doc(hidden)]
 pub struct ActionLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) commit_info: Option<Value>,
@@ -229,7 +227,6 @@ pub(crate) struct Txn {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[doc(hidden)]
 pub struct Add {
     pub path: String,
     #[serde(default)]
@@ -243,7 +240,6 @@ pub struct Add {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[doc(hidden)]
 pub struct Remove {
     pub path: String,
     pub deletion_timestamp: Option<i64>,
@@ -307,7 +303,6 @@ pub(super) fn partition_values(file: &DataFile) -> BTreeMap<String, Option<Strin
 }
 
 impl AddFile {
-    #[doc(hidden)]
     pub fn action(&self, data_change: bool) -> Add {
         let stats = StatsJson {
             num_records: self.stats.rows,
@@ -374,11 +369,9 @@ pub struct TableChange {
     pub adds: Vec<AddFile>,
     pub removes: Vec<RemoveFile>,
     /// `add` actions besides those of `adds`: they register a delete, or give existing files new tags.
-    #[doc(hidden)]
     pub actions: Vec<Add>,
     /// Transaction ids besides the commit's own, with their versions. The table stores them, but meta does not track
     /// them.
-    #[doc(hidden)]
     pub transactions: Vec<(&'static str, u64)>,
 }
 
@@ -423,7 +416,6 @@ pub fn commit_lines(app: &str, sequence: u64, timestamp_ms: i64, adds: &[AddFile
 }
 
 /// Parses and verifies a log entry, skipping blank lines.
-#[doc(hidden)]
 pub fn parse_lines(bytes: &[u8]) -> Result<Vec<ActionLine>, String> {
     let text = std::str::from_utf8(bytes).map_err(|e| e.to_string())?;
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());

@@ -52,14 +52,12 @@ pub struct Block {
 impl Block {
     /// The sequence number given to samples that are still in a head. They must rank as they will after their flush, so
     /// the number is above that of any flush. It is below those of history writes and imports.
-    #[doc(hidden)]
     pub const HEAD_SEQUENCE: u64 = 1 << 39;
 
     /// Each split takes another shard, so a tenant has fewer than this.
     const MAX_SPLITS: u32 = 4096;
 
     /// Fewer samples, such as a trickle of late ones, are not worth a merge or a read ahead of time.
-    #[doc(hidden)]
     pub const MIN_EAGER_SAMPLES: u64 = 100_000;
 
     /// The deletes that a reader of this block must apply, oldest first.
@@ -72,7 +70,6 @@ impl Block {
     }
 
     /// Whether the block has more than exemplars.
-    #[doc(hidden)]
     pub fn has_samples(&self) -> bool {
         self.tags.samples > 0
     }
@@ -87,32 +84,27 @@ impl Block {
     }
 
     /// Like [`Block::open`], but loads series only as they are read, through `cache`.
-    #[doc(hidden)]
     pub async fn open_lazily(&self, store: Arc<dyn ObjectStore>, cache: &PieceCache) -> block::Result<OpenBlock> {
         let footers = BlockFooters::open(store, self.stored_files()?).await?;
         Ok(OpenBlock::new(&footers, cache).hiding(self.deleted()))
     }
 
     /// The selectors of the pending deletes, each with its time range.
-    #[doc(hidden)]
     pub fn deleted(&self) -> impl Iterator<Item = (&[Matcher], TimeRange)> {
         self.pending_deletes().flat_map(|delete| delete.matchers.iter().map(|m| (&m[..], delete.range)))
     }
 
     /// Reads the files, and fails unless they have the hash that the block's name ends with.
-    #[doc(hidden)]
     pub async fn verify_hash(&self, store: &dyn ObjectStore) -> block::Result<()> {
         let block = HashedBlock::new(&self.name, &self.stored_files()?);
         block.verify(store).await
     }
 
-    #[doc(hidden)]
     pub fn version(&self) -> Version {
         Version::of_stored(&self.name)
     }
 
     /// Whether the block should be rewritten in a cluster that writes blocks of version `current`.
-    #[doc(hidden)]
     pub fn is_outdated(&self, current: Version) -> bool {
         self.version() < current
     }
@@ -130,7 +122,6 @@ impl Block {
     }
 
     /// Whether the block was imported or written as history, and so ranks after the heads of its epoch.
-    #[doc(hidden)]
     pub fn ranks_after_heads(&self) -> bool {
         self.rank().1 > Self::HEAD_SEQUENCE
     }
@@ -140,18 +131,15 @@ impl Block {
         self.files.iter().find(|file| file.kind == kind)
     }
 
-    #[doc(hidden)]
     pub fn series_file(&self) -> Option<&BlockFile> {
         self.files.iter().find(|file| layout::parse_kind(&file.kind) == Some(FileKind::Series))
     }
 
-    #[doc(hidden)]
     pub fn series_count(&self) -> u64 {
         self.series_file().map_or(0, |file| file.rows)
     }
 
     /// Bounds of the metric names in the block, if the catalog has them.
-    #[doc(hidden)]
     pub fn metrics(&self) -> Option<RangeInclusive<String>> {
         let stats: Value = serde_json::from_str(self.series_file()?.stats.as_deref()?).ok()?;
         Some(stats["minValues"]["metric"].as_str()?.to_owned()..=stats["maxValues"]["metric"].as_str()?.to_owned())
@@ -165,7 +153,6 @@ impl Block {
 
     /// Returns all files, sorted by kind. Whatever is read from them is verified. Those of a version 1 block share one
     /// pass over the whole block, so keep them rather than calling this for each.
-    #[doc(hidden)]
     pub fn stored_files(&self) -> block::Result<Vec<StoredFile>> {
         Ok(StoredFile::of_block(&self.name, self.parse_files()?))
     }

@@ -477,6 +477,3 @@ impl ActionCells {
         })
     }
 }
-
-#[doc(hidden)]
-pub use crate::store::compat::in_catalog_checkpoint::*;

@@ -57,7 +57,6 @@ impl Delete {
         add.tags.as_ref().is_some_and(|tags| tags.contains_key(VERSION_TAG))
     }
 
-    #[doc(hidden)]
     pub fn action(&self) -> Add {
         let part = |it: &Matcher| serde_json::json!({"name": &*it.name, "op": it.op.as_str(), "value": &*it.value});
         let parts = |selector: &Vec<Matcher>| Vec::from_iter(selector.iter().map(part));

@@ -64,7 +64,6 @@ impl ForeignCommit {
     }
 
     /// Like [`Self::of`], for an unparsed log entry. Also returns `None` if parsing fails.
-    #[doc(hidden)]
     pub fn of_bytes(version: u64, bytes: &[u8]) -> Option<Self> {
         Self::of(version, &parse_lines(bytes).ok()?)
     }

@@ -79,7 +79,6 @@ impl Horizons {
     }
 
     /// Records a horizon, unless this process has already recorded one of a newer version.
-    #[doc(hidden)]
     pub fn record(&self, tenant: &TenantId, horizon: Horizon) {
         let mut state = self.state.lock();
         let has_newer_version = |entry: &HorizonEntry| !entry.is_restored && entry.horizon.version > horizon.version;

@@ -100,6 +100,3 @@ pub fn parse(key: &object_store::path::Path, bytes: &[u8]) -> Result<Vec<ActionL
     // Every commit has an action, so this file was truncated.
     if lines.is_empty() { Err(Error::corrupt(key, "log entry is empty")) } else { Ok(lines) }
 }
-
-#[doc(hidden)]
-pub use crate::store::compat::in_catalog_log::*;

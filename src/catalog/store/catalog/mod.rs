@@ -22,27 +22,20 @@
 pub mod actions;
 mod base;
 mod block_entry;
-#[doc(hidden)]
 pub mod checkpoint;
 mod checksum;
 pub mod delete;
 pub(crate) mod entry_checksum;
 mod files;
-#[doc(hidden)]
 pub mod foreign;
-#[doc(hidden)]
 pub mod history;
-#[doc(hidden)]
 pub mod horizon;
 pub(crate) mod horizon_file;
-#[doc(hidden)]
 pub mod log;
 pub mod snapshot;
-#[doc(hidden)]
 pub mod tables;
 mod tags;
 pub(crate) mod troubles;
-#[doc(hidden)]
 pub mod uncompared;
 
 pub use actions::{AddFile, BlockTags, FileStats, RemoveFile, TableChange, TableRules, TableSchema};
@@ -54,9 +47,6 @@ pub use horizon_file::HorizonFile;
 pub use log::{VersionWrite, write_version};
 pub use snapshot::TableSnapshot;
 pub use tables::Tables;
-
-#[doc(hidden)]
-pub use crate::store::compat::in_catalog::*;
 
 #[cfg(test)]
 mod tests;

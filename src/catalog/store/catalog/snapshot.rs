@@ -37,9 +37,7 @@ pub struct TableSnapshot {
     pub(crate) meta_data: Option<MetaData>,
     pub(super) files: LiveFiles,
     /// Tombstones, by path relative to the table.
-    #[doc(hidden)]
     pub removed: BTreeMap<String, Arc<Remove>>,
-    #[doc(hidden)]
     pub txns: BTreeMap<String, u64>,
     blocks: Vec<Arc<Block>>,
     deletes: Arc<[Arc<Delete>]>,
@@ -108,7 +106,6 @@ impl TableSnapshot {
     }
 
     /// The table as stored: its live deletes hide nothing.
-    #[doc(hidden)]
     pub fn without_deletes(&self) -> Self {
         let mut table = Self { deletes: Arc::default(), ..self.clone() };
         table.list_blocks();
@@ -116,7 +113,6 @@ impl TableSnapshot {
     }
 
     /// This version with only some of its blocks and no tombstones, for a reader that holds it for long.
-    #[doc(hidden)]
     pub fn with_blocks(&self, blocks: Vec<Arc<Block>>) -> Self {
         let mut files = LiveFiles::new(&self.dir);
         blocks.iter().flat_map(|block| self.files.actions_of(block)).for_each(|add| files.insert(add.into_owned()));
@@ -124,7 +120,6 @@ impl TableSnapshot {
     }
 
     /// Builds the actions that give a block of this version new tags. Its files stay as they are.
-    #[doc(hidden)]
     pub fn retag(&self, block: &Block, tags: &BlockTags) -> Vec<Add> {
         let retagged = |add: Add| Add { tags: Some(tags.to_map(&block.name)), data_change: false, ..add };
         self.files.actions_of(block).map(|add| retagged(add.into_owned())).collect()
@@ -163,7 +158,6 @@ impl TableSnapshot {
     }
 
     /// Advances the snapshot to `version` by applying that version's `lines`.
-    #[doc(hidden)]
     pub fn apply(&mut self, version: u64, lines: Vec<ActionLine>) -> Result<(), String> {
         let next = self.version.map_or(0, |v| v + 1);
         if version != next {
@@ -190,7 +184,6 @@ impl TableSnapshot {
         Ok(())
     }
 
-    #[doc(hidden)]
     pub fn apply_line(&mut self, line: ActionLine) -> Result<(), String> {
         if let Some(protocol) = line.protocol {
             if protocol.min_reader_version > Protocol::READER_VERSION {
@@ -247,7 +240,6 @@ impl TableSnapshot {
     }
 
     /// Lists the blocks and deletes. Call once after the last change.
-    #[doc(hidden)]
     pub fn rebuild_blocks(&mut self) -> Result<(), String> {
         self.rebuild_deletes()?;
         self.list_blocks();
@@ -274,6 +266,3 @@ pub(super) fn is_flush_or_compaction(lines: &[ActionLine]) -> bool {
             && line.add.as_ref().is_none_or(|add| !add.data_change || is_flushed(add))
     })
 }
-
-#[doc(hidden)]
-pub use crate::store::compat::in_catalog_snapshot::*;

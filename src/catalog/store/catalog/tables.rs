@@ -118,30 +118,25 @@ impl Tables {
     }
 
     /// Like [`Self::new`], for callers that serve no queries and so can wait for a slow or throttling bucket.
-    #[doc(hidden)]
     pub fn without_fail_fast(bucket: Bucket, metrics: Metrics) -> Self {
         let (cache, horizons, uncompared) = Default::default();
         Self { bucket, metrics, cache, max_bytes: DEFAULT_MAX_BYTES, horizons, uncompared }
     }
 
-    #[doc(hidden)]
     pub fn with_max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
 
-    #[doc(hidden)]
     pub fn set_uncompared(&self, tables: Uncompared) {
         *self.uncompared.lock() = tables;
     }
 
     /// Whether this node has reached the bucket since its start.
-    #[doc(hidden)]
     pub fn are_listed(&self) -> bool {
         !matches!(*self.uncompared.lock(), Uncompared::All)
     }
 
     /// The warning for every answer to `tenant`, while its table is [`Uncompared`].
-    #[doc(hidden)]
     pub fn caveat(&self, tenant: &TenantId) -> Option<&'static str> {
         tenant.members().iter().any(|member| self.uncompared.lock().contains(member)).then_some(
             "the answer may be incomplete: since its start, this node could not check with the bucket that its data \
@@ -168,7 +163,6 @@ impl Tables {
     }
 
     /// Forgets a table whose versions have got another meaning.
-    #[doc(hidden)]
     pub async fn forget(&self, dir: &TableDir) {
         let cached = self.cached(dir);
         let _guard = cached.refresh.lock().await;
@@ -182,7 +176,6 @@ impl Tables {
     }
 
     /// Whether [`Self::at`] has this version or a newer one in memory.
-    #[doc(hidden)]
     pub fn has_version(&self, dir: &TableDir, version: u64) -> bool {
         self.loaded(dir).is_some_and(|snapshot| snapshot.version() >= Some(version))
     }
@@ -288,7 +281,6 @@ impl Tables {
 
     /// Loads the table at version `to` without using the cached snapshot.
     /// The future is boxed, so that it is not compiled again for each caller.
-    #[doc(hidden)]
     pub fn read<'a>(
         &'a self,
         dir: &'a TableDir,

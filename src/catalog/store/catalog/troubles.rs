@@ -55,7 +55,6 @@ impl Bucket {
     }
 
     /// Like [`Self::check_version`]. A table that was unreadable is read again as a whole.
-    #[doc(hidden)]
     pub async fn check_readable(&self, dir: &TableDir, copied: Option<u64>) -> Result<(), Error> {
         self.check_version(dir, copied).await?;
         let was_unreadable = self.problems.tenants_with(&TABLE_UNREADABLE).contains(dir.tenant());

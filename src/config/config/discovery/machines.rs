@@ -85,7 +85,6 @@ with_http_config! {
 
 impl DockerConfig {
     /// The URL of the daemon, and the Unix socket at which it listens instead.
-    #[doc(hidden)]
     pub fn daemon(&self) -> Result<(Url, Option<PathBuf>), String> {
         daemon(&self.host, &self.tls_config)
     }
@@ -123,7 +122,6 @@ fn daemon(host: &Secret, tls: &TlsConfig) -> Result<(Url, Option<PathBuf>), Stri
 }
 
 impl Ec2Config {
-    #[doc(hidden)]
     pub fn login(&self) -> AwsLogin {
         AwsLogin {
             region: self.region.clone(),
@@ -136,7 +134,6 @@ impl Ec2Config {
     }
 
     /// `None` stands for the endpoint of the region.
-    #[doc(hidden)]
     pub fn url(&self) -> Result<Option<Url>, String> {
         let url = |text| server_url("https", text).ok_or("endpoint: expected a URL such as https://ec2.example.com");
         Ok(Some(self.endpoint.0.as_str()).filter(|text| !text.is_empty()).map(url).transpose()?)

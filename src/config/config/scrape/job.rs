@@ -20,7 +20,7 @@ use crate::model::TenantId;
 
 with_discovery! {
     /// A scrape job. A limit of 0 means none.
-    #[doc(hidden)] pub struct ScrapeConfig {
+    pub struct ScrapeConfig {
         pub job_name: String,
         /// The tenant that owns the job's targets and samples.
         pub tenant: String,

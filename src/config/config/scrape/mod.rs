@@ -38,14 +38,10 @@ pub struct Scraping {
     /// Only those of the file: see [`Jobs`].
     pub(super) jobs: Vec<Arc<ScrapeConfig>>,
     /// The `scrape_interval` of `global`.
-    #[doc(hidden)]
     pub interval: Duration,
     /// The `scrape_timeout` of `global`.
-    #[doc(hidden)]
     pub timeout: Duration,
-    #[doc(hidden)]
     pub remote_write: RemoteWrite,
-    #[doc(hidden)]
     pub remote_read: RemoteRead,
     global: Global,
 }
@@ -69,7 +65,6 @@ impl Scraping {
     }
 
     /// Reads a job that is not in a file. It inherits from `global`, and has no environment variables.
-    #[doc(hidden)]
     pub fn read_job(&self, text: &str, tenant: &TenantId) -> Result<ScrapeConfig, String> {
         let mut job: ScrapeConfig = syntax::parse(text)?;
         if self.jobs.iter().any(|own| own.job_name == job.job_name) {
@@ -80,7 +75,6 @@ impl Scraping {
     }
 
     #[cfg(any(test, feature = "testkit"))]
-    #[doc(hidden)]
     pub fn first_job(&self) -> &Arc<ScrapeConfig> {
         &self.jobs[0]
     }

@@ -70,7 +70,6 @@ pub struct Decoder {
     /// Counts and examples of the last request's rejected rows.
     pub rejected: Rejections,
     /// Bounds on the last request's series labels.
-    #[doc(hidden)]
     pub bounds: LabelBounds,
     buffer: Vec<u8>,
     labels: LabelWriter,

@@ -10,10 +10,8 @@ mod decoder;
 mod error;
 pub mod exposition;
 mod histogram;
-#[doc(hidden)]
 pub mod influx;
 mod labels;
-#[doc(hidden)]
 pub mod otlp;
 mod pool;
 mod protocol;
@@ -28,9 +26,6 @@ pub use protocol::{UnsupportedMedia, WriteProtocol};
 pub use wire::{WireError, WireErrorKind};
 
 use crate::proto::wire;
-
-#[doc(hidden)]
-pub use crate::ingest::compat::in_decode::*;
 
 #[cfg(test)]
 mod tests;

@@ -31,7 +31,6 @@ impl DecoderPool {
         Self { decoders: Arc::default(), small_decoders: Arc::default(), max_idle }
     }
 
-    #[doc(hidden)]
     pub fn within(memory: &Memory) -> Self {
         Self::new(memory.buffer_bytes(MAX_IDLE * MAX_POOLED_BYTES) / MAX_POOLED_BYTES)
     }

@@ -49,7 +49,6 @@ impl Flusher {
 
     /// Closes and flushes the history of the shards led here.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn flush_history(&self) -> Result<(), IngestError> {
         let (end, mut led) = (history_before(self.clock.now_ms()), self.shards.all().to_vec());
         let has_history = |shard: &Shard| shard.state.lock_read().head.windows().first().is_some_and(|w| w.start < end);
@@ -83,7 +82,6 @@ impl Flusher {
     }
 
     /// Whether a pass should begin now. An ended epoch is sealed as soon as the new shards have leaders.
-    #[doc(hidden)]
     pub fn is_pass_due(&self) -> bool {
         let awaits_seal = |shard: &Arc<Shard>| {
             self.has_epoch_ended(shard) && shard.group.is_leader() && !shard.state.lock_read().ledger.sealed

@@ -68,7 +68,6 @@ pub struct HistoryWriter {
     config: LiveConfig,
     queue: mpsc::Sender<PendingHistory>,
     notifier: ShardNotifier,
-    #[doc(hidden)]
     pub retries: ExpectedRetries,
     /// When the node last warned of unchecked samples.
     pub(in crate::ingest) warned_at: parking_lot::Mutex<Option<Duration>>,

@@ -10,6 +10,3 @@ mod metadata;
 pub(crate) mod pressure;
 mod readable;
 pub(crate) mod trash;
-
-#[doc(hidden)]
-pub use crate::ingest::compat::in_flush::*;

@@ -19,7 +19,7 @@ use crate::raft::RaftError;
 
 /// The result of one attempt to append to a replica, local or remote.
 #[derive(Debug)]
-pub enum AttemptResult {
+pub(crate) enum AttemptResult {
     /// All rows are durable or counted as rejected.
     Stored(WriteOutcome),
     /// The rows were routed with an outdated shard map.
@@ -88,7 +88,7 @@ impl AttemptResult {
 }
 
 /// Encodes an outcome as an RPC response.
-pub fn response(outcome: &WriteOutcome) -> AppendReply {
+pub(crate) fn response(outcome: &WriteOutcome) -> AppendReply {
     let rejected =
         outcome.rejected.iter().map(|(reason, samples)| Rejected { reason: reason.as_str().into(), samples });
     let first = outcome.rejected.first();
@@ -119,7 +119,7 @@ pub(super) fn decode_outcome(response: &AppendReply) -> Result<WriteOutcome, Mal
 }
 
 /// Encodes an error as an RPC failure.
-pub fn failure(e: &IngestError) -> Failure {
+pub(crate) fn failure(e: &IngestError) -> Failure {
     let kind = match e {
         IngestError::Raft(e) => return Failure::from(e),
         IngestError::Overloaded(_) => FailureKind::Limited,

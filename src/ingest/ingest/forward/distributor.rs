@@ -137,7 +137,6 @@ impl Distributor {
     }
 
     /// Extends the timeouts of requests and attempts on a slow network or slow disks.
-    #[doc(hidden)]
     pub fn with_timing(self, timing: Timing) -> Self {
         Self { timing, ..self }
     }

@@ -2,7 +2,6 @@
 
 pub(crate) mod attempt;
 mod by_id;
-#[doc(hidden)]
 pub mod distributor;
 mod gather;
 mod parts;

@@ -20,7 +20,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from
 
 /// The nodes that may lead a shard.
 #[derive(Debug, Clone, Default)]
-pub struct LeaderCandidates {
+pub(crate) struct LeaderCandidates {
     pub me: NodeId,
     /// Whether the local replica is in the leader state.
     pub is_local_leader: bool,
@@ -33,7 +33,7 @@ pub struct LeaderCandidates {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RouteStep {
+pub(crate) enum RouteStep {
     /// Append to the replica of this node.
     Local,
     /// Send the rows to a node.
@@ -44,7 +44,7 @@ pub enum RouteStep {
 
 /// The attempts for one shard and one request.
 #[derive(Debug, Default)]
-pub struct DeliveryAttempts {
+pub(crate) struct DeliveryAttempts {
     /// Nodes tried since the last pause.
     tried: Vec<NodeId>,
     /// The leader most recently named in a response.
@@ -57,7 +57,7 @@ pub struct DeliveryAttempts {
 }
 
 impl DeliveryAttempts {
-    pub fn next(&mut self, candidates: &LeaderCandidates, rng: &dyn Rng) -> RouteStep {
+    pub(crate) fn next(&mut self, candidates: &LeaderCandidates, rng: &dyn Rng) -> RouteStep {
         if candidates.is_local_leader && !self.tried.contains(&candidates.me) {
             return RouteStep::Local;
         }
@@ -90,24 +90,24 @@ impl DeliveryAttempts {
 
 /// The last known leader of each shard that is led by another node.
 #[derive(Debug, Default)]
-pub struct LeaderHints(Mutex<HashMap<GroupId, NodeId>>);
+pub(crate) struct LeaderHints(Mutex<HashMap<GroupId, NodeId>>);
 
 impl LeaderHints {
-    pub fn get(&self, group: GroupId) -> Option<NodeId> {
+    pub(crate) fn get(&self, group: GroupId) -> Option<NodeId> {
         self.0.lock().get(&group).copied()
     }
 
-    pub fn set(&self, group: GroupId, node: NodeId) {
+    pub(crate) fn set(&self, group: GroupId, node: NodeId) {
         self.0.lock().insert(group, node);
     }
 
     /// Drops the hints for groups that no longer exist.
-    pub fn retain(&self, exists: impl Fn(&GroupId) -> bool) {
+    pub(crate) fn retain(&self, exists: impl Fn(&GroupId) -> bool) {
         self.0.lock().retain(|group, _| exists(group));
     }
 
     /// Removes the group's hint if it points to `node`.
-    pub fn forget(&self, group: GroupId, node: NodeId) {
+    pub(crate) fn forget(&self, group: GroupId, node: NodeId) {
         let mut hints = self.0.lock();
         if hints.get(&group) == Some(&node) {
             hints.remove(&group);

@@ -40,7 +40,6 @@ pub struct UncountedSamples {
 
 impl Importer<'_> {
     /// Opens an uploaded block, before or after the commit.
-    #[doc(hidden)]
     pub async fn open(&self, block: &ImportedBlock) -> Result<OpenBlock, Error> {
         let view = self.editor.read_or_create(self.tenant).await?;
         let sequence = self.sequence(&view)?.ok_or_else(|| invalid(format!("import {} is not registered", self.id)))?;
@@ -50,7 +49,6 @@ impl Importer<'_> {
     }
 
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn stored(&self, request: StoredRequest) -> Result<StoredHours, Error> {
         let Some(view) = self.editor.read(self.tenant).await? else { return Ok(StoredHours::new()) };
         let day = TimeRange::new(request.day_ms, request.day_ms.saturating_add(DAY_MS - 1));

@@ -63,7 +63,6 @@ impl WritePermit<'_> {
     }
 
     /// Waits until the node has CPU time for a push of the size reserved so far.
-    #[doc(hidden)]
     pub async fn wait_for_turn(&mut self, timeout: Duration) -> Result<(), IngestError> {
         let gate = self.gate;
         self.turn = gate.pushes.turn(self.bytes, timeout).await;
@@ -94,7 +93,6 @@ impl Gate {
         }
     }
 
-    #[doc(hidden)]
     pub fn within(self, memory: &Memory) -> Self {
         Self { memory: memory.clone(), ..self }
     }
@@ -108,7 +106,6 @@ impl Gate {
     }
 
     /// Whether resident memory is at or just below the level at which new series are refused.
-    #[doc(hidden)]
     pub fn is_short_of_memory(&self) -> bool {
         self.memory.admit(self.flush_room.load(Ordering::Relaxed) + self.memory.margin() / 2, Need::Growth).is_err()
     }
@@ -173,7 +170,6 @@ impl Gate {
     }
 
     /// Records how late a timer's task has run.
-    #[doc(hidden)]
     pub fn observe_delay(&self, delay: Duration) {
         self.pushes.observe(delay, self.options.inflight_bytes);
     }
@@ -184,7 +180,6 @@ impl Gate {
     }
 
     /// The permit of a write that bypasses the gate.
-    #[doc(hidden)]
     pub fn empty_permit(&self) -> WritePermit<'_> {
         WritePermit { gate: self, priority: Priority::Push, bytes: 0, turn: None }
     }

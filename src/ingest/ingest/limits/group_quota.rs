@@ -134,7 +134,6 @@ impl SeriesQuotas {
         })
     }
 
-    #[doc(hidden)]
     pub fn sweep(&self, now: Duration) {
         self.groups.explosions.lock().retain(|_, (_, it)| it.refused_at.lock().is_some_and(|at| now < at + MEMORY));
         self.coordinators.lock().retain(|_, coordinator| {

@@ -74,7 +74,6 @@ pub struct SeriesQuotas {
     pub coordinators: Mutex<HashMap<TenantId, QuotaCoordinator>>,
     /// Sequence number of this node's last quota request.
     pub sequence: AtomicU64,
-    #[doc(hidden)]
     pub groups: GroupQuotas,
 }
 

@@ -31,7 +31,6 @@ const PAGES_PER_ROUND: usize = 20;
 impl Ingest {
     /// Compares the arrivals of the other nodes with this node's series, until dropped.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn watch_arrivals(self: Arc<Self>, me: NodeId) {
         loop {
             tokio::time::sleep(INTERVAL).await;

@@ -60,7 +60,6 @@ struct Mover<'a> {
 
 impl Ingest {
     /// Applies the tenant's relabelling, and moves no series. Returns what the rules have dropped.
-    #[doc(hidden)]
     pub fn shape(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> WriteOutcome {
         let dropped = self.relabel(tenant, Pass::All, batch, bounds);
         self.take_marked(tenant, batch, false);
@@ -68,7 +67,6 @@ impl Ingest {
     }
 
     /// Like [`Self::shape`], but rejects the series that the rules move.
-    #[doc(hidden)]
     pub fn shape_imported(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> Rejections {
         let mut rejected = self.relabel(tenant, Pass::All, batch, bounds).rejected;
         for (name, rows) in self.take_marked(tenant, batch, self.moves_series()) {
@@ -83,7 +81,6 @@ impl Ingest {
     }
 
     /// The other tenant to which the relabelling of `tenant` moves a series.
-    #[doc(hidden)]
     pub fn destination(&self, tenant: &TenantId, series: &Labels) -> Option<String> {
         let (name, _) = self.relabelled(tenant, Pass::All, series.canonical())?;
         Some(name).filter(|name| name != tenant.as_str())

@@ -67,7 +67,6 @@ pub(super) fn fills_trash(entry: &[u8]) -> bool {
 }
 
 /// The entry that removes bags from the trash, because the bucket has them.
-#[doc(hidden)]
 pub fn saved_entry(bags: &[BagId]) -> Bytes {
     let mut out = vec![VERSION, TRASH_SAVED];
     put_varint(&mut out, bags.len() as u64);
@@ -76,7 +75,6 @@ pub fn saved_entry(bags: &[BagId]) -> Bytes {
 }
 
 /// Returns `None` for an entry of another kind.
-#[doc(hidden)]
 pub fn decode_saved(entry: &[u8]) -> Option<Result<Vec<BagId>, Malformed>> {
     let [VERSION, TRASH_SAVED, rest @ ..] = entry else { return None };
     let mut r = ByteReader::new(rest);

@@ -15,7 +15,6 @@ use crate::codec::{ByteReader, Malformed, put_bytes, put_f64, put_str, put_varin
 use crate::model::histogram::codec::{put_histogram, read_histogram};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
-#[doc(hidden)]
 pub use super::row_kind::RowKind;
 
 pub(super) const VERSION: u8 = 1;
@@ -99,7 +98,6 @@ impl SectionBuilder {
     }
 
     /// Like [`Self::for_floats`], for rows of any kind.
-    #[doc(hidden)]
     pub fn of_kind(kind: RowKind, floats: usize) -> Self {
         Self { kind, ..Self::for_floats(floats) }
     }
@@ -369,7 +367,6 @@ pub struct Section<'a> {
 
 impl<'a> Section<'a> {
     /// Parses the layout of a section. Its rows are decoded lazily.
-    #[doc(hidden)]
     pub fn decode(mut r: ByteReader<'a>) -> Result<Self, Malformed> {
         let bytes = r.rest();
         let (kind, now_ms) = RowKind::read(&mut r)?;

@@ -111,7 +111,6 @@ impl Shard {
     }
 
     /// Like [`Shard::new`], for one of the shards that share `pace`.
-    #[doc(hidden)]
     pub fn paced(id: ShardId, state: SharedShard, group: Group, pace: Arc<Pace>) -> Self {
         let queue = AppendQueue::paced(group.clone(), pace);
         let epoch = shard_of_group(group.id()).map_or_else(Epoch::default, |(epoch, _)| epoch);
@@ -192,12 +191,6 @@ impl Shard {
             Err(IngestError::Sealed) => Err(self.sealed_error(kind)),
             result => result,
         }
-    }
-
-    /// Encodes the rows of series that exist in this replica as a log section, and also returns the other rows.
-    /// Returns `None` if the section would be empty.
-    pub fn known_rows(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<(KnownRows, Vec<u32>)> {
-        self.known_keyed_rows(request, rows.into())
     }
 
     /// Like [`Shard::known_rows`], for rows that may have their keys.

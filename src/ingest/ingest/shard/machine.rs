@@ -62,7 +62,6 @@ pub struct ShardState {
 pub type SharedShard = Arc<RwLock<ShardState>>;
 
 /// Read lock on the state of a shard.
-#[doc(hidden)]
 pub struct LockedShard<'a>(pub RwLockReadGuard<'a, ShardState>);
 
 impl SharedHead for LockedShard<'_> {
@@ -92,7 +91,6 @@ impl ShardMachine {
     }
 
     /// Lets snapshots use the formats of the cluster's protocol level.
-    #[doc(hidden)]
     pub fn with_views(mut self, views: Views) -> Self {
         self.views = Some(views);
         self
@@ -443,7 +441,6 @@ impl ShardState {
     }
 
     /// Whether the shard is sealed, and has totals that the next epoch may still lack.
-    #[doc(hidden)]
     pub fn is_handing_over(&self) -> bool {
         self.ledger.sealed && !self.head.totals().is_empty()
     }

@@ -5,13 +5,9 @@ pub mod entry;
 pub(crate) mod history;
 pub mod ingester;
 pub mod machine;
-#[doc(hidden)]
 pub mod metadata;
-#[doc(hidden)]
 pub mod outbox;
-#[doc(hidden)]
 pub mod pace;
-#[doc(hidden)]
 pub mod propose;
 pub(crate) mod queue;
 pub mod registry;
@@ -24,6 +20,3 @@ pub(crate) mod totals;
 
 #[cfg(any(test, feature = "testkit"))]
 pub use {outbox::apply_arbitrary_update, split::apply_arbitrary_split, totals::apply_arbitrary_totals};
-
-#[doc(hidden)]
-pub use crate::ingest::compat::in_shard::*;

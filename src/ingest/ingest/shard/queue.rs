@@ -54,16 +54,12 @@ struct PendingSection {
 
 /// The sending end of the queue.
 #[derive(Clone)]
-pub struct AppendQueue {
+pub(crate) struct AppendQueue {
     sender: mpsc::Sender<PendingSection>,
 }
 
 impl AppendQueue {
     /// Starts the task that proposes to `group`; it ends when all senders are gone.
-    pub fn start(group: Group) -> Self {
-        Self::paced(group, Arc::default())
-    }
-
     pub(super) fn paced(group: Group, pace: Arc<Pace>) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         spawn(run(group, pace, receiver));
@@ -71,7 +67,7 @@ impl AppendQueue {
     }
 
     /// Proposes a section and waits until it is applied: then it is durable on a majority.
-    pub async fn append(&self, section: Vec<u8>) -> SectionResult {
+    pub(crate) async fn append(&self, section: Vec<u8>) -> SectionResult {
         let (result_tx, result_rx) = oneshot::channel();
         self.sender.send(PendingSection { section, result_tx }).await.map_err(|_| IngestError::Stopping)?;
         result_rx.await.map_err(|_| IngestError::Stopping)?

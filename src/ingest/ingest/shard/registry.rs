@@ -61,7 +61,6 @@ impl EarlierEpochs {
 }
 
 impl Shards {
-    #[doc(hidden)]
     pub fn within(memory: Memory) -> Self {
         Self { memory, ..Self::default() }
     }
@@ -72,7 +71,6 @@ impl Shards {
     }
 
     /// Whether the tenant has a table, or series in a head of this node.
-    #[doc(hidden)]
     pub fn has_data(&self, state: &meta::State, tenant: &TenantId) -> bool {
         let has_series = |shard: &Arc<Shard>| {
             shard.state.lock_read().head.tenant_stats(tenant).is_some_and(|stats| stats.series > 0)
@@ -81,12 +79,10 @@ impl Shards {
     }
 
     /// What this node has scraped and recorded since it lost its majority, unless it has one.
-    #[doc(hidden)]
     pub fn stranded(&self) -> Option<Arc<StrandedHead>> {
         self.stranded.load_full()
     }
 
-    #[doc(hidden)]
     pub fn set_stranded(&self, head: Option<Arc<StrandedHead>>) {
         self.stranded.store(head);
     }
@@ -122,7 +118,6 @@ impl Shards {
     }
 
     /// Whether any replica has totals of delta points.
-    #[doc(hidden)]
     pub fn have_totals(&self) -> bool {
         self.list.load().iter().any(|shard| !shard.state.lock_read().head.totals().is_empty())
     }
@@ -188,7 +183,6 @@ impl Shards {
     }
 
     /// Forgets earlier epochs some minutes after they ended. Call it once a minute.
-    #[doc(hidden)]
     pub fn age(&self, live: &[ShardMap]) {
         let mut earlier = self.earlier.lock();
         earlier.minutes_left =

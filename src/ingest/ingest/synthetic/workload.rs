@@ -101,7 +101,6 @@ impl Workload {
     }
 
     /// Calls `visitor` for the series of `range` in order, with their label `instance`.
-    #[doc(hidden)]
     pub fn visit_instances(&self, range: Range<u64>, visitor: &mut dyn FnMut(u64, &str)) {
         self.visit(range, |i, _, target| visitor(i, target.field(TargetField::Instance)));
     }

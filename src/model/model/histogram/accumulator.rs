@@ -261,6 +261,3 @@ fn merge_into_zero<C: Cell>(
     }
     merged
 }
-
-#[doc(hidden)]
-pub use crate::model::compat::in_histogram_accumulator::*;

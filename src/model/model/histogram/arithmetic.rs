@@ -116,9 +116,6 @@ fn same_spans(a: &[Span], b: &[Span]) -> bool {
     a == b || folded(a).eq(folded(b))
 }
 
-#[doc(hidden)]
-pub use crate::model::compat::in_histogram_arithmetic::*;
-
 #[cfg(test)]
 mod tests {
     use super::super::tests::{custom, of};

@@ -61,6 +61,3 @@ fn magnitude(h: &Histogram) -> f64 {
     let buckets = h.positive.iter().chain(&h.negative);
     [h.zero_count, h.count, h.sum].iter().chain(buckets).fold(0.0, |m, v| m.max(v.abs()))
 }
-
-#[doc(hidden)]
-pub use crate::model::compat::in_histogram_mean::*;

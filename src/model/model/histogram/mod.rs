@@ -10,15 +10,12 @@
 pub mod accumulator;
 pub mod arithmetic;
 pub mod cell;
-#[doc(hidden)]
 pub mod codec;
 mod key_samples;
 pub mod mean;
 pub mod quantile;
 pub mod reset;
-#[doc(hidden)]
 pub mod reuse;
-#[doc(hidden)]
 pub mod runs;
 mod sample;
 pub mod side;
@@ -28,7 +25,6 @@ pub mod trim;
 pub use accumulator::{Accumulator, IncompatibleSchemas};
 pub use arithmetic::{CombinedHistogram, add, compacted, divided, same, scaled, sub};
 pub use cell::Compensated;
-#[doc(hidden)]
 pub use key_samples::{is_break, kept_samples};
 pub use mean::HistogramMean;
 pub use quantile::{NanObservations, fraction, quantile, variance};
@@ -36,9 +32,6 @@ pub use reset::detect_reset;
 pub use sample::{CUSTOM_BUCKETS_SCHEMA, Histogram, ResetHint, Span};
 pub use text::text;
 pub use trim::{TrimSide, trimmed};
-
-#[doc(hidden)]
-pub use crate::model::compat::in_histogram::*;
 
 #[cfg(test)]
 mod tests {

@@ -111,14 +111,12 @@ impl Histogram {
     }
 
     /// What [`Self::heap_bytes`] would be without spare capacity, which depends on how the histogram was made.
-    #[doc(hidden)]
     pub fn used_bytes(&self) -> usize {
         let spans = self.positive_spans.len() + self.negative_spans.len();
         size_of::<Self>() + 8 * (spans + self.positive.len() + self.negative.len() + self.custom_values.len())
     }
 
     /// Whether the buckets can be iterated. Unlike [`Self::validate`], this does not look at the counts.
-    #[doc(hidden)]
     #[inline]
     pub fn has_valid_layout(&self) -> bool {
         let spans = [&self.positive_spans[..], &self.negative_spans];

@@ -184,9 +184,6 @@ impl<C: Cell, I: Iterator<Item = (i32, C)>> Iterator for SchemaReduction<I> {
     }
 }
 
-#[doc(hidden)]
-pub use crate::model::compat::in_histogram_side::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -152,9 +152,6 @@ fn midpoint(lower: f64, upper: f64, geometric_sign: f64) -> f64 {
     }
 }
 
-#[doc(hidden)]
-pub use crate::model::compat::in_histogram_trim::*;
-
 #[cfg(test)]
 mod tests {
     use super::super::tests::{custom, of};

@@ -152,13 +152,11 @@ impl Pattern {
     }
 
     /// Texts of which one begins every matching value; empty if none are known. They ascend, and none begins another.
-    #[doc(hidden)]
     pub fn prefixes(&self) -> &[Box<str>] {
         &self.prefixes
     }
 
     /// A text, possibly empty, that every matching value contains.
-    #[doc(hidden)]
     pub fn infix(&self) -> &str {
         &self.infix
     }
@@ -236,7 +234,6 @@ impl Search {
     }
 
     /// Heap size in bytes, excluding the cache that matching may allocate.
-    #[doc(hidden)]
     pub fn heap_bytes(&self) -> usize {
         self.regex.memory_usage()
     }
@@ -252,7 +249,6 @@ impl Search {
     }
 
     /// Like [`Search::replace_all`], but returns `None` if a replacement would end beyond `max_bytes`.
-    #[doc(hidden)]
     pub fn replace_all_within(&self, text: &str, replacement: &str, max_bytes: usize) -> Option<String> {
         let (template, mut out, mut end) = (Template::new(replacement, &self.names), String::new(), 0);
         for found in self.regex.captures_iter(text) {
@@ -277,6 +273,3 @@ fn compile_with(config: meta::Config, hir: &Hir, pattern: &str) -> Result<meta::
     builder.configure(config).syntax(syntax::Config::new().utf8(true));
     builder.build_from_hir(hir).map_err(|_| SyntaxError::new("expression too large", pattern))
 }
-
-#[doc(hidden)]
-pub use crate::model::compat::in_regexp::*;

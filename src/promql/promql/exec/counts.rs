@@ -57,7 +57,6 @@ impl SampleCounts {
     }
 
     /// Adds the counts of the steps that follow.
-    #[doc(hidden)]
     pub fn append(&mut self, later: &Self) {
         self.grid.end = later.grid.end;
         self.queryable.extend(&later.queryable);

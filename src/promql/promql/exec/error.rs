@@ -13,7 +13,6 @@ pub(super) const HOUR_OVERFLOW: &str = "avg_over_time needs raw samples, because
 pub(super) const SHORT_LIVED: &str = "most series live for only a few of the steps";
 
 /// What may let a failed evaluation succeed.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {
     /// Fewer series at a time, or else fewer steps.
@@ -68,7 +67,6 @@ impl Error {
         Self::Query(text.into())
     }
 
-    #[doc(hidden)]
     pub fn remedy(&self) -> Remedy {
         match self {
             Self::Query(text) if text == HOUR_OVERFLOW => Remedy::RawSamples,

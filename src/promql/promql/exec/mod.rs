@@ -28,10 +28,8 @@
 mod aggregation;
 mod calls;
 pub mod column;
-pub(crate) mod compat;
 pub mod control;
 pub mod counts;
-#[doc(hidden)]
 pub mod divided;
 pub mod error;
 mod estimate;
@@ -40,7 +38,6 @@ pub mod histogram_notes;
 pub mod labels;
 mod operators;
 mod pipeline;
-#[doc(hidden)]
 pub mod profile;
 pub mod result;
 pub mod shared;
@@ -50,7 +47,6 @@ mod tests;
 
 pub use aggregation::{aggregate, grouping, select_k};
 pub use calls::{call, classic, info, range, range_histogram};
-pub use compat::{cells, histogram_cell, partial};
 pub use operators::{binary, join, set};
 pub use pipeline::{helpers, parallel, reader, select, stage, stream, work};
 
@@ -162,19 +158,16 @@ impl Engine {
     }
 
     /// Measures every expression, if `profiler` is set. The engine then uses no helpers, so that the times add up.
-    #[doc(hidden)]
     pub fn with_profiler(self, profiler: Option<Arc<Profiler>>) -> Self {
         let helpers = if profiler.is_some() { Arc::default() } else { self.helpers };
         Self { helpers, profiler, ..self }
     }
 
     /// An engine that estimates the expired samples before `borders`.
-    #[doc(hidden)]
     pub fn with_borders(&self, borders: Borders) -> Self {
         Self { borders: Some(Arc::new(borders)), ..self.clone() }
     }
 
-    #[doc(hidden)]
     pub fn borders(&self) -> Option<&Borders> {
         self.borders.as_deref()
     }
@@ -190,14 +183,12 @@ impl Engine {
     }
 
     /// An engine that reads no hourly summaries.
-    #[doc(hidden)]
     pub fn without_hours(&self) -> Self {
         Self { options: EngineOptions { hours_span: None, ..self.options }, ..self.clone() }
     }
 
     /// An engine that asks for [fewer steps](error::Remedy::FewerSteps) rather than spend over `bytes` on the steps at
     /// which short-lived series have no sample.
-    #[doc(hidden)]
     pub fn with_absent_limit(self, bytes: Option<usize>) -> Self {
         Self { max_absent_bytes: bytes, ..self }
     }
@@ -209,7 +200,6 @@ impl Engine {
     }
 
     /// Plans a query for [`Engine::evaluate_divided`]. It must not [return raw samples](Plan::is_raw).
-    #[doc(hidden)]
     pub fn divide(&self, ast: &Ast, times: Times, sizes: Option<Sizes>) -> Result<Division, Error> {
         let (ast, options) = (folded(ast, &times.grid()).map_err(Error::Duration)?, self.plan_options());
         let mut plan = plan::build(&ast, times.grid(), PlanOptions { share: false, ..options });
@@ -224,7 +214,6 @@ impl Engine {
         self.options.delayed_name_removal || self.borders.is_some()
     }
 
-    #[doc(hidden)]
     pub fn is_profiled(&self) -> bool {
         self.profiler.is_some()
     }
@@ -295,7 +284,6 @@ impl Engine {
     }
 
     /// Like [`Engine::fetch_some`], but leaves large selections to be fetched in batches during evaluation.
-    #[doc(hidden)]
     pub async fn select<'a>(
         &self,
         source: &'a dyn BatchSource,
@@ -339,7 +327,6 @@ impl Engine {
     }
 
     /// Like [`Engine::evaluate`], for the result of [`Engine::select`].
-    #[doc(hidden)]
     pub fn evaluate_selected(
         &self,
         plan: &Plan,

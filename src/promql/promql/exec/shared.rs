@@ -132,9 +132,6 @@ impl AnnotationRecorder {
     }
 }
 
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_shared::*;
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};

@@ -127,9 +127,6 @@ impl ExtendedHistogramRate {
     }
 }
 
-#[doc(hidden)]
-pub use crate::promql::compat::in_functions_histogram_extended::*;
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

@@ -438,8 +438,5 @@ fn float_differs(resets: bool, points: Points<'_>, i: usize) -> bool {
     b < a || (!starts.is_empty() && is_start_reset(starts[i - 1], ts[i - 1], starts[i], ts[i]))
 }
 
-#[doc(hidden)]
-pub use crate::promql::compat::in_functions_histogram_range::*;
-
 #[cfg(test)]
 mod tests;

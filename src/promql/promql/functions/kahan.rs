@@ -42,39 +42,6 @@ impl Mean {
         (self.value, self.c) = add(v / self.count, q * self.value, q * self.c);
     }
 
-    /// Merges in the mean of later values.
-    pub fn merge(&mut self, later: &Self) {
-        let count = self.count + later.count;
-        if !self.incremental && !later.incremental {
-            let (sum, c) = add(later.value, self.value, self.c);
-            if !sum.is_infinite() {
-                *self = Self { value: sum, c: c + later.c, count, incremental: false };
-                return;
-            }
-        }
-        let (mean, mean_c) = self.as_mean();
-        let (other, other_c) = later.as_mean();
-        let (weight, other_weight) = (self.count / count, later.count / count);
-        let (value, c) = add(other_weight * other, weight * mean, weight * mean_c);
-        // An infinite value has no compensation.
-        let c = if value.is_infinite() { c } else { c + other_weight * other_c };
-        *self = Self { value, c, count, incremental: true };
-    }
-
-    fn as_mean(&self) -> (f64, f64) {
-        if self.incremental { (self.value, self.c) } else { (self.value / self.count, self.c / self.count) }
-    }
-
-    /// Returns `[value, compensation, count]`. The count is negative if the value is a mean rather than a sum.
-    pub fn to_parts(self) -> [f64; 3] {
-        [self.value, self.c, if self.incremental { -self.count } else { self.count }]
-    }
-
-    /// The inverse of [`Mean::to_parts`].
-    pub fn from_parts([value, c, count]: [f64; 3]) -> Self {
-        Self { value, c, count: count.abs(), incremental: count < 0.0 }
-    }
-
     /// The mean so far.
     #[inline(always)]
     pub fn get(&self) -> f64 {
@@ -100,41 +67,5 @@ mod tests {
         let mut mean = Mean::of(f64::MAX);
         mean.push(f64::MAX);
         assert_eq!(mean.get(), f64::MAX);
-    }
-
-    fn of(values: &[f64]) -> Mean {
-        let mut mean = Mean::of(values[0]);
-        values[1..].iter().for_each(|v| mean.push(*v));
-        mean
-    }
-
-    #[test]
-    fn merged_means_equal_the_overall_mean() {
-        let all = [1.0, 1e100, 1.0, -1e100, 4.0, 0.25, -7.5, 2.0];
-        for split in 1..all.len() {
-            let mut mean = of(&all[..split]);
-            mean.merge(&Mean::from_parts(of(&all[split..]).to_parts()));
-            assert_eq!(mean.get(), of(&all).get(), "{split}");
-        }
-    }
-
-    #[test]
-    fn merged_means_overflow_only_where_values_do() {
-        const MAX: f64 = f64::MAX;
-        for (a, b, mean) in [
-            (&[MAX][..], &[MAX][..], MAX),
-            (&[MAX, MAX], &[MAX, MAX], MAX),
-            (&[MAX, MAX], &[2.0, 2.0], MAX / 2.0 + 1.0),
-            (&[2.0, 2.0], &[MAX, MAX], MAX / 2.0 + 1.0),
-            (&[f64::INFINITY], &[1.0], f64::INFINITY),
-            (&[1.0], &[f64::NEG_INFINITY], f64::NEG_INFINITY),
-        ] {
-            let mut merged = of(a);
-            merged.merge(&Mean::from_parts(of(b).to_parts()));
-            assert_eq!(merged.get(), mean, "{a:?} {b:?}");
-        }
-        let mut merged = of(&[f64::INFINITY]);
-        merged.merge(&of(&[f64::NEG_INFINITY]));
-        assert!(merged.get().is_nan());
     }
 }

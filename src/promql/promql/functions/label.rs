@@ -130,9 +130,6 @@ fn trim_leading_zeros(digits: &[u8]) -> &[u8] {
     &digits[zeros..]
 }
 
-#[doc(hidden)]
-pub use crate::promql::compat::in_functions_label::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -191,9 +191,6 @@ fn repair(buckets: &mut [ClassicBucket]) -> Option<MonotonicityRepair> {
     repair
 }
 
-#[doc(hidden)]
-pub use crate::promql::compat::in_functions_quantile::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -406,8 +406,5 @@ impl Kernel for Transitions {
     }
 }
 
-#[doc(hidden)]
-pub use crate::promql::compat::in_functions_rate::*;
-
 #[cfg(test)]
 mod tests;

@@ -181,7 +181,6 @@ impl Estimates {
 }
 
 impl Plan {
-    #[doc(hidden)]
     pub fn estimates(&self, borders: &Borders) -> Estimates {
         let mut found = Estimates::default();
         for (id, node) in (0..).map(NodeId).zip(&self.nodes) {

@@ -34,7 +34,6 @@ pub struct HoursRequest {
     /// Whether hours are faster than raw samples. If not, they are of use only where raw samples have expired.
     pub is_preferred: bool,
     /// Storage sets this once it has found an hour with native histograms, so that floats do not pay for them.
-    #[doc(hidden)]
     pub reads_key_samples: bool,
 }
 
@@ -83,13 +82,11 @@ impl HoursRequest {
     }
 
     /// Whether the functions need no more of native histograms than their key samples. Sums need all samples.
-    #[doc(hidden)]
     pub fn answers_histograms(&self) -> bool {
         !self.aggregates.sum
     }
 
     /// Whether a stored hour lacks key samples that the functions need.
-    #[doc(hidden)]
     pub fn needs_raw(&self, hour: &Summary) -> bool {
         hour.has_histograms() && (!hour.has_key_samples() || (self.aggregates.lost && hour.has_gauges()))
     }

@@ -24,9 +24,7 @@
 
 mod build;
 mod counted;
-#[doc(hidden)]
 pub mod division;
-#[doc(hidden)]
 pub mod estimated;
 mod hours;
 mod inputs;
@@ -247,7 +245,6 @@ impl Plan {
     }
 
     /// Whether the result is stored samples. It is then larger than its input, so reading that bit by bit saves nothing.
-    #[doc(hidden)]
     pub fn is_raw(&self) -> bool {
         matches!(&self.node(self.root).op, op @ Op::Matrix(_) if op.request().is_some())
     }
@@ -284,6 +281,3 @@ fn is_per_sample(function: FunctionName) -> bool {
         || matches!(function, F::HistogramCount | F::HistogramSum | F::HistogramAvg)
         || matches!(function, F::HistogramStddev | F::HistogramStdvar)
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_plan::*;

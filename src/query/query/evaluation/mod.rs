@@ -7,5 +7,6 @@ pub mod estimated;
 pub(super) mod hourly_steps;
 pub mod observers;
 pub mod offline;
+mod prepared;
 pub mod resolution;
 pub(super) mod stage_timer;

@@ -24,7 +24,6 @@ pub struct Explanation {
 
 impl Queries {
     /// Creates an empty explanation for one query.
-    #[doc(hidden)]
     pub fn new_explanation(&self) -> Explanation {
         let clock = Arc::clone(&self.clock);
         let profiler = Arc::new(Profiler::new(Arc::new(move || clock.monotonic())));

@@ -73,6 +73,14 @@ pub enum QueryKind {
 }
 
 impl QueryKind {
+    /// The kind of a PromQL query at these times.
+    pub(in crate::query) fn of(times: Times) -> Self {
+        match times {
+            Times::Instant(_) => Self::Instant,
+            Times::Range(_) => Self::Range,
+        }
+    }
+
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Instant => "instant",
@@ -141,13 +149,10 @@ pub struct ActiveQuery {
     pub fetched: Arc<FetchStats>,
     pub cost: Mutex<QueryCost>,
     /// Set to a warning if the node may lack some of the tenant's data.
-    #[doc(hidden)]
     pub caveat: OnceLock<&'static str>,
     /// Names a setting that would make the query cheaper.
-    #[doc(hidden)]
     pub hint: OnceLock<&'static str>,
     /// The last time of the result that is estimated from rollups.
-    #[doc(hidden)]
     pub estimated_until: OnceLock<i64>,
     /// Cancels the evaluation thread.
     pub(in crate::query) cancel: CancelToken,
@@ -255,9 +260,6 @@ pub struct JobOutput<T> {
     pub value: T,
     pub active: Arc<ActiveQuery>,
 }
-
-#[doc(hidden)]
-pub use crate::query::compat::in_active::*;
 
 #[cfg(test)]
 mod tests {

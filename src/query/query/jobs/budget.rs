@@ -47,7 +47,6 @@ impl NodeBudget {
     }
 
     /// Like [`Self::new`], but a charge also fails if the node's other work has left no room for it.
-    #[doc(hidden)]
     pub fn within(memory: &Memory, limit: u64) -> Arc<Self> {
         Arc::new(Self { held: AtomicU64::new(0), held_by_rules: AtomicU64::new(0), limit, memory: memory.clone() })
     }
@@ -100,7 +99,6 @@ pub struct QueryBudget {
     node_budget: Arc<NodeBudget>,
     is_rule: bool,
     scope: QueryScope,
-    #[doc(hidden)]
     pub reader: Reader,
     held: AtomicU64,
     peak: AtomicU64,
@@ -130,12 +128,10 @@ impl QueryBudget {
         self.warnings.lock().insert(text);
     }
 
-    #[doc(hidden)]
     pub fn warnings(&self) -> BTreeSet<String> {
         self.warnings.lock().clone()
     }
 
-    #[doc(hidden)]
     pub fn unlimited() -> Self {
         Self::new(NodeBudget::new(u64::MAX), u64::MAX, CancelToken::default())
     }
@@ -365,9 +361,6 @@ pub(in crate::query) fn cancellable(matchers: &[Matcher], budget: &QueryBudget) 
     let cancel_check = budget.cancel_check();
     matchers.iter().map(|m| m.until(&cancel_check)).collect()
 }
-
-#[doc(hidden)]
-pub use crate::query::compat::in_budget::*;
 
 #[cfg(test)]
 mod tests {

@@ -94,13 +94,11 @@ impl<T: Send + 'static, E: Send + 'static> Work<T, E> {
 
 impl Queries {
     /// Whether a client's query is waiting for a permit.
-    #[doc(hidden)]
     pub fn is_saturated(&self) -> bool {
         self.permits.has_waiting_clients()
     }
 
     /// The clients' queries that run or wait.
-    #[doc(hidden)]
     pub fn load(&self) -> usize {
         self.permits.clients()
     }
@@ -153,7 +151,7 @@ impl Queries {
         T: Send + 'static,
         E: From<Interrupted> + std::fmt::Display + Send + 'static,
     {
-        let active = self.begin_as(reader, job);
+        let active = self.begin(reader, job);
         // The results cache needs no bypass: if data is missing indeed, the process ends before the caveat does.
         if let Some(caveat) = self.querier.tables.caveat(&active.job.tenant) {
             active.caveat.get_or_init(|| caveat);
@@ -174,17 +172,8 @@ impl Queries {
         outcome.map(|value| JobOutput { value, active })
     }
 
-    /// Runs a look-up in heads and blocks, for an unrestricted reader.
+    /// Runs a look-up in heads and blocks.
     pub async fn look_up<T: Send + 'static>(
-        &self,
-        job: QueryJob,
-        find: impl for<'a> FnOnce(&'a Querier, &'a ActiveQuery) -> BoxFuture<'a, Result<T, Error>> + Send + 'static,
-    ) -> Result<JobOutput<T>, Error> {
-        self.look_up_as(&Reader::UNRESTRICTED, job, find).await
-    }
-
-    #[doc(hidden)]
-    pub async fn look_up_as<T: Send + 'static>(
         &self,
         reader: &Reader,
         job: QueryJob,
@@ -194,8 +183,7 @@ impl Queries {
             .await
     }
 
-    /// Like [`Self::look_up_as`], for the lists that dashboards repeat. `label` is the one whose values are listed.
-    #[doc(hidden)]
+    /// Like [`Self::look_up`], for the lists that dashboards repeat. `label` is the one whose values are listed.
     pub async fn look_up_list<T: Send + 'static>(
         &self,
         reader: &Reader,
@@ -208,13 +196,8 @@ impl Queries {
         .await
     }
 
-    /// Registers a job and creates its budget, for an unrestricted reader.
-    pub fn begin(&self, job: QueryJob) -> Arc<ActiveQuery> {
-        self.begin_as(&Reader::UNRESTRICTED, job)
-    }
-
-    #[doc(hidden)]
-    pub fn begin_as(&self, reader: &Reader, job: QueryJob) -> Arc<ActiveQuery> {
+    /// Registers a job and creates its budget.
+    pub fn begin(&self, reader: &Reader, job: QueryJob) -> Arc<ActiveQuery> {
         let now = (self.clock.now_ms(), self.clock.monotonic());
         let limit = self.options.limits.max_bytes as u64;
         let scope = QueryScope::of(&self.querier.config.limits_of(&job.tenant), now.0);
@@ -355,6 +338,3 @@ impl Drop for CancelOnDrop<'_> {
         }
     }
 }
-
-#[doc(hidden)]
-pub use crate::query::compat::in_job::*;

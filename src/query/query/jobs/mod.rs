@@ -5,12 +5,10 @@
 //!
 //! *Not here:* what a job reads (`storage::source`), what it has cost (`query::stats`).
 
-#[doc(hidden)]
 pub mod active;
 pub mod batch;
 pub mod budget;
 pub(super) mod charge;
-#[doc(hidden)]
 pub mod job;
 pub(super) mod permits;
 pub(super) mod small;

@@ -91,7 +91,6 @@ pub struct Export<'a> {
 pub type IsKept<'a> = dyn Fn(&Labels, i64) -> bool + Sync + 'a;
 
 impl Querier {
-    #[doc(hidden)]
     pub async fn export<'a>(
         &'a self,
         tenant: &TenantId,

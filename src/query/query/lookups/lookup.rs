@@ -146,7 +146,6 @@ impl Querier {
 
     /// The first `limit` label sets of [`Querier::series`].
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn first_series(
         &self,
         tenant: &TenantId,
@@ -311,7 +310,6 @@ impl Querier {
 
     /// Whether only a rollup is left at time `t` of any series that matches one of the selectors.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn has_only_rollups(
         &self,
         table: &TableSnapshot,

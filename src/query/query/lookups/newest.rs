@@ -29,21 +29,11 @@ pub struct NewestSample {
 }
 
 impl Queries {
-    /// Returns the newest sample within the lookback before `now` for each series that matches any selector. The
-    /// reader is unrestricted.
-    pub async fn newest(
-        &self,
-        job: QueryJob,
-        selectors: Vec<Vec<Matcher>>,
-        now: i64,
-    ) -> Result<JobOutput<Vec<NewestSample>>, Error> {
-        self.newest_as(&Reader::UNRESTRICTED, job, selectors, now, Labels::empty()).await
-    }
-
+    /// Returns the newest sample within the lookback before `now` for each series that matches any selector.
+    ///
     /// The series get the `external` labels that they lack. As in Prometheus, the selectors do not see those.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
-    pub async fn newest_as(
+    pub async fn newest(
         &self,
         reader: &Reader,
         job: QueryJob,
@@ -99,6 +89,3 @@ fn last_sample(cursor: &mut dyn SampleCursor, columns: &mut Columns) -> Result<O
     }
     Ok(last.filter(|(_, _, stale)| !stale).map(|(t, sample, _)| (t, sample)))
 }
-
-#[doc(hidden)]
-pub use crate::query::compat::in_newest::*;

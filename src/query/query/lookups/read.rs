@@ -46,7 +46,6 @@ pub struct ReadQuery {
 
 /// How the queries of a request are answered.
 #[derive(Debug, Clone, Default)]
-#[doc(hidden)]
 pub struct ReadOptions {
     /// The series get those of these labels that they lack.
     pub external: Labels,
@@ -55,14 +54,9 @@ pub struct ReadOptions {
 }
 
 impl Queries {
-    /// Returns an encoded `ReadResponse`, for an unrestricted reader.
-    pub async fn read_samples(&self, job: QueryJob, queries: Vec<ReadQuery>) -> Result<JobOutput<Vec<u8>>, Error> {
-        self.read_samples_as(&Reader::UNRESTRICTED, job, queries, ReadOptions::default()).await
-    }
-
+    /// Returns an encoded `ReadResponse`.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
-    pub async fn read_samples_as(
+    pub async fn read_samples(
         &self,
         reader: &Reader,
         job: QueryJob,
@@ -87,18 +81,8 @@ impl Queries {
         .await
     }
 
-    /// Streams `ChunkedReadResponse` frames as they are produced. The last item may be an error. The reader is
-    /// unrestricted.
+    /// Streams `ChunkedReadResponse` frames as they are produced. The last item may be an error.
     pub fn read_chunks(
-        self: &Arc<Self>,
-        job: QueryJob,
-        queries: Vec<ReadQuery>,
-    ) -> mpsc::Receiver<Result<Bytes, Error>> {
-        self.read_chunks_as(&Reader::UNRESTRICTED, job, queries, ReadOptions::default())
-    }
-
-    #[doc(hidden)]
-    pub fn read_chunks_as(
         self: &Arc<Self>,
         reader: &Reader,
         job: QueryJob,

@@ -52,7 +52,6 @@ pub struct Hit {
 impl Search {
     /// Returns the first `limit` matches and whether there are more. A name that matches no term but passes
     /// `is_match` scores 0. Checks `budget` for cancellation between names.
-    #[doc(hidden)]
     pub fn find_matches(
         &self,
         names: BTreeSet<String>,

@@ -16,7 +16,6 @@
 
 mod attempts;
 mod client;
-mod compat;
 mod dispatch;
 mod estimate;
 mod local;

@@ -83,7 +83,6 @@ impl QueryEvaluator<'_> {
             delayed_name_removal: options.delayed_name_removal,
             use_start_timestamps: options.use_start_timestamps,
             type_and_unit_labels: options.type_and_unit_labels,
-            nodes: Vec::new(),
             epoch: route.layout.map.epoch.0,
             shards: route.layout.map.shards,
             shard_ids: Vec::new(),
@@ -94,7 +93,7 @@ impl QueryEvaluator<'_> {
     }
 }
 
-/// A validated request, of this version or of the first.
+/// A validated request.
 pub(super) struct Request {
     pub tenant: TenantId,
     pub source_tenants: Vec<TenantId>,
@@ -107,23 +106,21 @@ pub(super) struct Request {
     pub is_capped: bool,
     pub layout: Layout,
     pub shards: Vec<ShardId>,
-    /// `None` in the first version, which names `fragments` by their plan nodes.
-    pub share: Option<Share>,
-    pub fragments: Vec<u32>,
+    pub share: Share,
 }
 
 impl Request {
-    pub(super) fn of(request: EvaluateRequest, local_limits: Limits) -> Result<Self, String> {
-        let (EvaluateRequest { start, end, step, lookback, shards, .. }, share) = (&request, request.share.as_ref());
+    pub(super) fn of(mut request: EvaluateRequest, local_limits: Limits) -> Result<Self, String> {
+        let share = request.share.take().ok_or("the request has no share")?;
+        let EvaluateRequest { start, end, step, lookback, shards, .. } = &request;
         if *step < 1 || end < start || *lookback < 0 || *shards > MAX_SHARDS {
             return Err(format!("steps from {start} to {end} by {step}, lookback {lookback}, {shards} shards"));
         }
-        let source_tenants = share.iter().flat_map(|share| &share.source_tenants).map(|name| TenantId::new(name));
+        let source_tenants = share.source_tenants.iter().map(|name| TenantId::new(name));
         let map = ShardMap { epoch: Epoch(request.epoch), shards: *shards };
-        let tenants = share.iter().flat_map(|share| &share.homes).map(|home| home_from_wire(map, *home));
-        let is_by_key = share.is_some_and(|share| share.is_by_key);
-        let tenants = tenants.map(|map| Some(TenantMap { is_by_key, ..map? }));
-        let filter = share.and_then(|share| share.filter.as_ref()).map(|filter| {
+        let tenants = share.homes.iter().map(|home| home_from_wire(map, *home));
+        let tenants = tenants.map(|map| Some(TenantMap { is_by_key: share.is_by_key, ..map? }));
+        let filter = share.filter.as_ref().map(|filter| {
             let parts = filter.parts.iter().map(|part| part.matchers.iter().map(matcher_from_wire).collect());
             LabelFilter::of(parts.collect::<Result<Vec<_>, String>>()?.into_iter()).map(Arc::new)
         });
@@ -149,7 +146,7 @@ impl Request {
                 delayed_name_removal: request.delayed_name_removal,
                 use_start_timestamps: request.use_start_timestamps,
                 type_and_unit_labels: request.type_and_unit_labels,
-                count_samples: share.is_some_and(|share| share.counts_samples),
+                count_samples: share.counts_samples,
                 hours_span: request.hours_span,
                 ..EngineOptions::default()
             },
@@ -161,8 +158,7 @@ impl Request {
             },
             shards: request.shard_ids.into_iter().map(ShardId).collect(),
             text: request.query,
-            share: request.share,
-            fragments: request.nodes,
+            share,
         })
     }
 }

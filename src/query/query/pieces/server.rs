@@ -25,12 +25,12 @@ use crate::model::cold::CollectTree;
 use crate::peers::{Peers, failed};
 use crate::promql::exec::divided::Work;
 use crate::promql::exec::error::Error as EvalError;
-use crate::promql::exec::{Engine, Times, partial};
+use crate::promql::exec::{Engine, Times};
 use crate::promql::parse_within;
 use crate::promql::plan::division::Sizes;
 use crate::promql::plan::estimated::Borders;
 use crate::proto::v1::share_end::Outcome;
-use crate::proto::v1::{EvaluateReply, EvaluateRequest, Failure, FragmentReads, Share, ShareEnd};
+use crate::proto::v1::{EvaluateReply, EvaluateRequest, Failure, FragmentReads, ShareEnd};
 use crate::query::evaluation::stage_timer::StageTimer;
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries, QueryEvaluator};
 use crate::query::jobs::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
@@ -60,13 +60,12 @@ impl Queries {
     }
 
     async fn replies(&self, request: EvaluateRequest) -> Result<Replies, Error> {
-        let version = if request.share.is_some() { VERSION } else { partial::VERSION };
-        if request.version != version {
-            let message = format!("the request has format version {}, this node expects {version}", request.version);
+        if request.version != VERSION {
+            let message = format!("the request has format version {}, this node expects {VERSION}", request.version);
             return Err(Error::new(Kind::Unavailable, message));
         }
         let request = Request::of(request, self.options.limits).map_err(invalid)?;
-        let explanation = request.share.as_ref().filter(|share| share.is_explained).map(|_| self.new_explanation());
+        let explanation = request.share.is_explained.then(|| self.new_explanation());
         let (profiler, trace) = explanation.map(|explanation| (explanation.profiler, explanation.reads)).unzip();
         let engine = Engine::new(request.options).with_helpers(Arc::clone(&self.helpers)).with_profiler(profiler);
         let (tenant, text, reader) = (request.tenant.clone(), request.text.clone(), request.reader.clone());
@@ -79,20 +78,17 @@ impl Queries {
             let ast = active
                 .budget
                 .with_temporary_charge(|admit| parse_within(&request.text, parser_options, max_bytes, admit));
-            let (ast, share) = (Arc::new(ast?.map_err(invalid)?), request.share.as_ref());
+            let ast = Arc::new(ast?.map_err(invalid)?);
             active.budget.charge((ast.heap_bytes() + PLAN_BYTES_PER_NODE * ast.nodes.len()) as u64)?;
             let source = querier
                 .source(active)
                 .with_source_tenants(&request.source_tenants)
                 .with_label_cache(label_cache)
                 .with_trace(trace)
-                .partial(share.is_some_and(|share| share.is_partial))
-                .with_rollups(share.map_or(request.options.hours_span.is_some(), |share| share.reads_rollups));
+                .partial(request.share.is_partial)
+                .with_rollups(request.share.reads_rollups);
             let mut evaluator = QueryEvaluator { engine, parser_options, ast, source, active, runtime, metrics, timer };
-            let mut replies = match share {
-                Some(share) => evaluator.serve_share(&request, share)?,
-                None => evaluator.serve_fragments(&request)?.into_iter().map(reply).collect(),
-            };
+            let mut replies = evaluator.serve_share(&request)?;
             replies.last_mut().into_iter().for_each(|last| last.reads = Some(reads_of(&active.fetched)));
             active.budget.set_held(replies.iter().map(|reply| reply.data.len() as u64).sum());
             Ok(replies)
@@ -106,9 +102,9 @@ impl Queries {
 }
 
 impl QueryEvaluator<'_> {
-    fn serve_share(&mut self, request: &Request, share: &Share) -> Result<Vec<EvaluateReply>, Error> {
-        let (Self { engine, source, active, runtime, timer, ast, .. }, Request { layout, shards, .. }) =
-            (self, request);
+    fn serve_share(&mut self, request: &Request) -> Result<Vec<EvaluateReply>, Error> {
+        let Self { engine, source, active, runtime, timer, ast, .. } = self;
+        let Request { layout, shards, share, .. } = request;
         if layout.tenants.len() != source.tenants().len() || shards.iter().any(|shard| shard.0 >= layout.map.shards) {
             return Err(invalid("the shards of the request do not fit its tenants and its shard map"));
         }

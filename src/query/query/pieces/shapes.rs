@@ -123,8 +123,7 @@ impl QueryEvaluator<'_> {
         let has_replicas = !local.is_empty();
         let (querier, state) = (&self.source.querier, self.source.querier.meta.current());
         let mut layout = Layout::of(&state, self.source.tenants());
-        let has_peers =
-            querier.evaluate.is_some() && local.stranded.is_none() && state.protocol_level() >= protocol::PIECES;
+        let has_peers = querier.evaluate.is_some() && local.stranded.is_none();
         let samples_per_node = Some(querier.config.query.samples_per_node).filter(|n| *n > 0).unwrap_or(u64::MAX);
         let estimate = match has_peers && state.nodes.len() > 1 && (samples_per_node < u64::MAX || !has_replicas) {
             true => self.estimate(engine, plan, samples_per_node.saturating_mul(2))?,

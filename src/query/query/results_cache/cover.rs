@@ -104,9 +104,6 @@ fn join_gaps(runs: &mut Vec<StepRun>) {
     });
 }
 
-#[doc(hidden)]
-pub use crate::query::compat::in_results_cache_cover::*;
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

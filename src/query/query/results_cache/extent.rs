@@ -159,9 +159,6 @@ pub fn join(parts: &[SeriesSlice<'_>]) -> Vec<RangeSeries> {
     }
 }
 
-#[doc(hidden)]
-pub use crate::query::compat::in_results_cache_extent::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -45,7 +45,6 @@ type Point = (i64, Option<f64>);
 impl Queries {
     /// Those of `samples`, which are stored or about to be, that rollups may never count.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn uncounted(&self, tenant: &TenantId, samples: &Batch) -> Result<Batch, Error> {
         let end = live_from(self.now_ms(), &self.querier.config.limits_of(tenant)).max(self.raw_from(tenant));
         let old = samples.part(|t| t < end);
@@ -55,14 +54,12 @@ impl Queries {
     }
 
     /// Whether pushed samples are old enough for [`Self::reject_uncounted`]. Newer ones must not wait for the bucket.
-    #[doc(hidden)]
     pub fn may_be_uncounted(&self, tenant: &TenantId, samples: &Batch) -> bool {
         let oldest = samples.samples.iter().map(|s| s.t).chain(samples.histograms.iter().map(|h| h.t)).min();
         oldest.is_some_and(|t| t < self.now_ms() - HOUR_MS && t < self.raw_from(tenant))
     }
 
     /// Counts the [`Self::uncounted`] samples as rejected instead of stored.
-    #[doc(hidden)]
     pub async fn reject_uncounted(
         &self,
         tenant: &TenantId,
@@ -79,7 +76,6 @@ impl Queries {
     }
 
     /// The [`Self::uncounted`] samples of an uploaded block that spans `range`. Opens it only if there may be some.
-    #[doc(hidden)]
     pub async fn uncounted_in_block(
         &self,
         tenant: &TenantId,

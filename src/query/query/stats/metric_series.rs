@@ -38,7 +38,6 @@ pub struct MetricSeries {
 
 impl Querier {
     /// Visits each matching series that has a sample within the tenant's idle timeout once. `visit` may keep 64 bytes.
-    #[doc(hidden)]
     pub async fn for_each_active(
         &self,
         tenant: &TenantId,
@@ -74,7 +73,6 @@ impl Querier {
 
     /// For each of `names`, counts the series that match any selector and may have a sample in `range`.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn metric_series(
         &self,
         tenant: &TenantId,

@@ -193,7 +193,6 @@ pub struct MetricUse {
 
 impl Queries {
     /// Records a read other than PromQL, of one label or of all.
-    #[doc(hidden)]
     pub fn record_use<'a>(
         &self,
         reader: &Reader,

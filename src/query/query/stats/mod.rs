@@ -7,7 +7,6 @@ pub mod metric_use;
 pub mod reads;
 pub mod reduction;
 pub mod slow;
-#[doc(hidden)]
 pub mod statistics;
 pub mod top;
 pub mod usage;

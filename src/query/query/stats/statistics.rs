@@ -217,9 +217,6 @@ pub fn highest<K: Ord>(entries: impl Iterator<Item = (K, u64)>, top: usize) -> V
     heap.into_sorted_vec().into_iter().map(|(n, key)| (key, n.0)).collect()
 }
 
-#[doc(hidden)]
-pub use crate::query::compat::in_statistics::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

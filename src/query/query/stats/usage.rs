@@ -222,7 +222,6 @@ impl<'a> UsageCounter<'a> {
 impl Querier {
     /// Sums the usage of a tenant. The caller clips the range to what the tenant may read.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn usage(&self, tenant: &TenantId, request: &UsageRequest, budget: &QueryBudget) -> Result<Usage, Error> {
         let request = &UsageRequest { matchers: cancellable(&request.matchers, budget), ..request.clone() };
         let (local, mut usage) = (self.barrier().await.sequential(), Usage::default());
@@ -234,7 +233,6 @@ impl Querier {
 
     /// Sums the usage of `tenants`, one row each. A tenant that cannot be read is listed in [`Usage::failed`].
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn usage_by_tenant(
         &self,
         tenants: &BTreeSet<TenantId>,

@@ -180,9 +180,6 @@ pub(in crate::query) fn read_error(error: block::Error) -> Error {
     }
 }
 
-#[doc(hidden)]
-pub use crate::query::compat::in_blocks::*;
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};

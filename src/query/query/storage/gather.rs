@@ -322,9 +322,6 @@ impl SampleCursor for KeySampleCursor {
     }
 }
 
-#[doc(hidden)]
-pub use crate::query::compat::in_gather::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

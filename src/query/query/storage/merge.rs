@@ -195,9 +195,6 @@ impl SampleCursor for Overlap {
     }
 }
 
-#[doc(hidden)]
-pub use crate::query::compat::in_merge::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

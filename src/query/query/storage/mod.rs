@@ -8,7 +8,6 @@ pub(super) mod expired;
 pub(super) mod federated;
 pub mod gather;
 pub(super) mod heads;
-#[doc(hidden)]
 pub mod merge;
 pub(super) mod partitions;
 pub mod preload;

@@ -76,7 +76,6 @@ impl SelectorReads {
 }
 
 /// One attempt, as an explained query lists it.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attempt {
     pub division: &'static str,
@@ -113,7 +112,6 @@ impl ReadTrace {
     }
 
     /// The distinct attempts at the query in the order of their first run, each with its number of runs.
-    #[doc(hidden)]
     pub fn attempts(&self) -> Vec<(Attempt, u64)> {
         self.attempts.lock().clone()
     }

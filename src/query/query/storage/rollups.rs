@@ -91,7 +91,6 @@ pub struct TableBlocks {
     /// The raw blocks of all hours that the range touches, to compare them with the rollups.
     pub(in crate::query) raw_of_hours: Vec<Arc<Block>>,
     /// The rollups in whose time raw samples may have expired, whatever today's settings are.
-    #[doc(hidden)]
     pub outliving: Vec<Arc<Block>>,
     /// Whether the tenant keeps rollups longer than raw samples. Only then does a query fail if it needs raw samples in
     /// `expired`. Otherwise those rollups are about to expire too, or are left from an earlier setting.
@@ -99,7 +98,6 @@ pub struct TableBlocks {
 }
 
 impl TableBlocks {
-    #[doc(hidden)]
     pub fn of(table: &TableSnapshot, range: TimeRange, outlive_raw: bool) -> Self {
         let rollups: Vec<Arc<Block>> = table.blocks_in(HOURLY, range).cloned().collect();
         let is_affected = |rollup: &Arc<Block>| expired_part(table, rollup).is_some_and(|part| part.overlaps(&range));
@@ -125,7 +123,6 @@ impl TableBlocks {
 
     /// Whether the rollups may have samples that the raw blocks have lost. They must then be read wherever they can
     /// answer, even if they are not faster.
-    #[doc(hidden)]
     pub fn needs_rollups(&self) -> bool {
         !self.outliving.is_empty()
     }

@@ -33,7 +33,6 @@ impl PeerConnection {
         Self { socket: Box::new(socket), is_forbidden: None }
     }
 
-    #[doc(hidden)]
     pub fn simulated(stream: tokio::io::DuplexStream) -> Self {
         Self::trusted(stream)
     }

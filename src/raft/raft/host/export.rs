@@ -40,7 +40,6 @@ pub struct StoredSnapshot {
 
 impl Host {
     /// For adding groups with a state, which the host's next start resumes.
-    #[doc(hidden)]
     pub fn as_new_log(&self) -> NewLog {
         let inner = &*self.inner;
         let (disk, shared, log) = (Arc::clone(&inner.disk), Arc::clone(&inner.shared), Arc::clone(&inner.log));
@@ -48,7 +47,6 @@ impl Host {
     }
 
     /// Reads about `bytes` of the entries from `first` to `last`; `None` if the log lacks the first. Blocks.
-    #[doc(hidden)]
     pub fn read_entries(&self, group: &Group, (first, last): (u64, u64), bytes: usize) -> io::Result<Option<EntryRun>> {
         let entries = self.inner.log.read(&group.inner.log, first, last.saturating_add(1), bytes)?;
         let Some(end) = entries.last().filter(|_| entries[0].log_id.index() == first) else { return Ok(None) };
@@ -64,19 +62,16 @@ impl Host {
 
 impl Group {
     /// The term of an entry, if the log still knows it.
-    #[doc(hidden)]
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.inner.log.state.lock().id_at(index).map(|id| id.committed_leader_id().term)
     }
 
     /// The last index of the log, which may not be committed.
-    #[doc(hidden)]
     pub fn last_index(&self) -> Option<u64> {
         self.inner.log.state.lock().last().map(|id| id.index())
     }
 
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn stored_snapshot(&self) -> Result<Option<StoredSnapshot>, RaftError> {
         let stored = self.inner.raft.get_snapshot().await.map_err(|e| self.unavailable(&e.to_string()))?;
         Ok(stored.and_then(|stored| {

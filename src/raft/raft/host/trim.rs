@@ -44,14 +44,12 @@ pub(super) async fn run(host: Weak<HostInner>) {
 impl Host {
     /// Marks all current segments for erasure. `trim` then snapshots their groups in the background, so that the writer
     /// can delete the files.
-    #[doc(hidden)]
     pub async fn erase_log(&self) -> Result<(), RaftError> {
         self.inner.has_kept_entries.store(false, Ordering::Relaxed);
         self.inner.log.rotate().await.map_err(RaftError::fatal)
     }
 
     /// Whether some entries could not be purged since the last call of `erase_log`.
-    #[doc(hidden)]
     pub fn has_kept_entries(&self) -> bool {
         self.inner.has_kept_entries.load(Ordering::Relaxed)
     }

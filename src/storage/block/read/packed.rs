@@ -356,7 +356,6 @@ impl PackedSeries {
     }
 
     /// Whether [`PackedSeries::append_runs`] can decode the series: it has only histograms, and none is deleted.
-    #[doc(hidden)]
     pub fn has_runs(&self) -> bool {
         let mut of_floats = self.packed.files.iter().filter(|file| file.kind != FileKind::Histograms);
         self.selection_has_histograms()
@@ -366,7 +365,6 @@ impl PackedSeries {
 
     /// Like [`PackedSeries::append_to`], for a series that [has runs](PackedSeries::has_runs). Also appends the pages
     /// that a writer can copy.
-    #[doc(hidden)]
     pub fn append_runs(self, runs: &mut HistogramRuns, pages: &mut Vec<CountsPage>) -> Result<()> {
         assert!(self.has_runs(), "BUG: floats or deleted samples are read as runs of histograms");
         self.packed.take(self.at, |samples| {

@@ -84,7 +84,6 @@ struct FetchedHours {
 pub struct PackedHours {
     pub labels: Labels,
     /// Hash of tenant and labels.
-    #[doc(hidden)]
     pub hash: u64,
     /// Whether any selected hour has native histograms.
     pub has_histograms: bool,
@@ -312,13 +311,11 @@ fn gather(
 
 impl PackedHours {
     /// From the first to the last sample of the series in its rollup.
-    #[doc(hidden)]
     pub fn span(&self) -> TimeRange {
         self.fetched.hits[self.at].span
     }
 
     /// The spans of the hours with native histograms. This decodes nothing.
-    #[doc(hidden)]
     pub fn histogram_times(&self) -> impl Iterator<Item = TimeRange> {
         let timeline = self.fetched.timelines.get(&self.fetched.hits[self.at].timeline);
         let hours = timeline.into_iter().flat_map(|timeline| &timeline.hours).filter(|(.., count)| *count == 0);

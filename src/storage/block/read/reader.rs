@@ -50,12 +50,10 @@ impl BlockReader {
         Self::open_stored(store, files).await
     }
 
-    #[doc(hidden)]
     pub async fn open_stored(store: Arc<dyn ObjectStore>, files: Vec<StoredFile>) -> Result<Self> {
         Self::load(&BlockFooters::open(store, files).await?).await
     }
 
-    #[doc(hidden)]
     pub async fn load(footers: &BlockFooters) -> Result<Self> {
         let (cache, mut groups) = (PieceCache::unlimited(), Vec::new());
         let block = OpenBlock::new(footers, &cache);
@@ -68,7 +66,6 @@ impl BlockReader {
         Ok(Self { block, groups: groups.into(), ids, cache, footer_bytes: footers.heap_bytes() })
     }
 
-    #[doc(hidden)]
     pub fn block(&self) -> &OpenBlock {
         &self.block
     }

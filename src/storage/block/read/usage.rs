@@ -21,7 +21,6 @@ pub struct SeriesUsage {
 
 impl SeriesUsage {
     /// The bytes per series that lie outside the value pages of a block: labels, timelines and footers.
-    #[doc(hidden)]
     pub fn shared_bytes(all: &[Self], block_bytes: u64) -> f64 {
         (block_bytes as f64 - all.iter().map(|series| series.value_bytes).sum::<f64>()) / all.len().max(1) as f64
     }

@@ -116,7 +116,6 @@ impl BlockWriter {
         Self::with_version(options, Version::V1, Scratch::default())
     }
 
-    #[doc(hidden)]
     pub fn with_version(options: WriterOptions, version: Version, scratch: Scratch) -> Result<Self> {
         let limits = WriterLimits::new(version, scratch.budget());
         Self::with_limits(options, FileFactory { version, scratch }, limits)
@@ -174,7 +173,6 @@ impl BlockWriter {
     }
 
     /// Like [`BlockWriter::push`], for a series whose samples are either those of `input` or `histograms`.
-    #[doc(hidden)]
     pub fn push_histograms(&mut self, input: SeriesInput<'_>, histograms: &SeriesHistograms) -> Result<()> {
         if histograms.runs.is_empty() {
             return self.push(input);
@@ -188,7 +186,6 @@ impl BlockWriter {
     }
 
     /// Whether further series should go to another block, to keep within the memory and the disk space of one.
-    #[doc(hidden)]
     pub fn is_full(&self) -> bool {
         let by_column = [&self.samples, &self.histograms, &self.hours].into_iter().flatten();
         let by_column = by_column.map(|output| output.file.bytes_written());
@@ -373,7 +370,6 @@ impl BlockWriter {
     }
 
     /// Like [`BlockWriter::finish`], for a block of any version. The files stay in their spools.
-    #[doc(hidden)]
     pub fn close(mut self) -> Result<FinishedBlock> {
         self.try_close().map_err(|source| self.encode_error(source))
     }

@@ -64,7 +64,6 @@ impl DecodedTotals {
 
 impl Head {
     /// Encodes the next totals after `cursor`, and advances it. The page is empty after the last total.
-    #[doc(hidden)]
     pub fn page_of_totals(&self, cursor: &mut Option<TotalKey>) -> Vec<EncodedTotal> {
         let (mut page, mut page_bytes) = (Vec::new(), 0);
         let after: Bound<TotalKey> = cursor.map_or(Bound::Unbounded, Bound::Excluded);

@@ -212,20 +212,17 @@ pub struct DeltaSection {
 }
 
 impl Head {
-    #[doc(hidden)]
     pub fn totals(&self) -> &Totals {
         &self.totals
     }
 
     /// Adds a delta row to the total of its series.
-    #[doc(hidden)]
     #[inline]
     pub fn add_float_delta(&mut self, id: SeriesId, row: &SampleRow, section: DeltaSection) -> Verdict {
         self.add_delta(id, (row.t, row.start), OooValue::Float(row.v), section)
     }
 
     /// Like [`Head::add_float_delta`], for a native histogram.
-    #[doc(hidden)]
     pub fn add_histogram_delta(&mut self, id: SeriesId, row: HistogramRow, section: DeltaSection) -> Verdict {
         self.add_delta(id, (row.t, row.start), OooValue::Histogram(sum::finest_if_empty(row.h)), section)
     }
@@ -329,7 +326,6 @@ impl Head {
     }
 
     /// Removes the totals that are idle since before `t`. O(totals).
-    #[doc(hidden)]
     pub fn expire_totals(&mut self, t: i64) {
         let totals = &mut self.totals;
         totals.by_series.retain(|_, total| total.idle_since() >= t);
@@ -338,7 +334,6 @@ impl Head {
     }
 
     /// Hash and labels of the tenant's totals whose last sample is in `range`.
-    #[doc(hidden)]
     pub fn totals_ending_in(&self, tenant: &TenantId, range: TimeRange) -> Vec<(u64, Labels)> {
         let Some(tenant) = self.tenant(tenant) else { return Vec::new() };
         let all = self.totals.by_series.range((tenant.0, 0)..=(tenant.0, u64::MAX));
@@ -347,7 +342,6 @@ impl Head {
     }
 
     /// Removes those of the tenant's totals with these hashes whose last sample is in `range`.
-    #[doc(hidden)]
     pub fn delete_totals(&mut self, tenant: &TenantId, hashes: &[u64], range: TimeRange) {
         let Some(tenant) = self.tenant(tenant) else { return };
         for hash in hashes {
@@ -360,7 +354,6 @@ impl Head {
     }
 
     /// Takes over totals from a snapshot or another shard. Copies may arrive repeatedly and in any order.
-    #[doc(hidden)]
     pub fn adopt_totals(&mut self, totals: DecodedTotals) {
         for (tenant, hash, total) in totals.0 {
             let key = (self.tenant_or_create(&tenant).0, hash);

@@ -71,7 +71,6 @@ impl Totals {
 
 impl Head {
     /// The series that [`Self::repeat_totals`] may change.
-    #[doc(hidden)]
     pub fn series_with_due_repeats(&self, now_ms: i64) -> impl Iterator<Item = SeriesId> {
         let due = self.totals.repeats.iter().take_while(move |(t, _)| t + GRACE_MS <= now_ms);
         due.filter_map(|(_, key)| self.series_of_total(*key, self.totals.by_series.get(key)?))
@@ -82,7 +81,6 @@ impl Head {
         self.lookup(&self.tenants[tenant as usize].id, hash, total.labels.canonical())
     }
 
-    #[doc(hidden)]
     pub fn repeat_totals(&mut self, now_ms: i64) {
         let mut totals = std::mem::take(&mut self.totals);
         while totals.has_due_repeats(now_ms)

@@ -32,7 +32,7 @@ pub(in super::super) struct SettledRead {
 pub(in super::super) async fn check(world: &World, node: u64, client: u64) {
     let Some(process) = world.process(node) else { return };
     let job = QueryJob { tenant: tenant(), kind: QueryKind::Range, text: String::new(), times: None };
-    let (active, tenant) = (process.queries.begin_as(&Reader::UNRESTRICTED, job), tenant());
+    let (active, tenant) = (process.queries.begin(&Reader::UNRESTRICTED, job), tenant());
     let request = process.queries.querier.settled(&tenant, &active.budget, process.queries.now_ms());
     let Ok(Ok(settled)) = tokio::time::timeout(READ_TIMEOUT, request).await else { return };
     let read = select(&process, client, TimeRange::new(i64::MIN, settled.until));

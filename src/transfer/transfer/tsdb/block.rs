@@ -53,7 +53,6 @@ impl TsdbBlock {
         Self::open_subset(dir, labels, defaults, &Subset::default())
     }
 
-    #[doc(hidden)]
     pub fn open_subset(dir: &Path, labels: &Labels, defaults: &Labels, subset: &Subset<'_>) -> Result<Self, Error> {
         let index = Index::new(Input::open(&dir.join("index"))?)?;
         let tombstones = Tombstones::read(&dir.join("tombstones"))?;

@@ -36,25 +36,17 @@ mod subset;
 mod tombstones;
 
 pub use block::{Damage, TsdbBlock};
-#[doc(hidden)]
 pub use chunks::decode as decode_chunk;
-#[doc(hidden)]
 pub use downsampled::{DownsampledBlock, read_rollups};
 #[cfg(any(test, feature = "testkit"))]
 pub use fuzz::decode_arbitrary;
-#[doc(hidden)]
 pub use head::{HeadFiles, TsdbHead};
-#[doc(hidden)]
 pub use merge::merge as merge_samples;
-#[doc(hidden)]
 pub use meta::is_in_order;
 pub use meta::{BlockMeta, is_block_name};
-#[doc(hidden)]
 pub use replicas::Coverage;
-#[doc(hidden)]
 pub use selection::Selection;
 pub use selection::{Candidate, Selected, Skipped, select};
-#[doc(hidden)]
 pub use subset::Subset;
 
 #[cfg(test)]

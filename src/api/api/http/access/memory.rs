@@ -55,7 +55,6 @@ impl Past {
 impl WebConfig {
     /// Begins to store the restrictions in `data_dir`. The node must be a member, and serve no request yet.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn remember_in(&self, data_dir: &Path, cluster: &meta::State) -> Result<(), WebError> {
         let mut saved = self.0.loading.lock().await;
         if saved.is_none() {
@@ -100,7 +99,6 @@ impl WebConfig {
 
     /// Exchanges restrictions with the cluster. Never returns.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn share_restrictions(self, meta: meta::Client) {
         if self.0.path.is_none() {
             return std::future::pending().await;

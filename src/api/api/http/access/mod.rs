@@ -93,13 +93,11 @@ struct WebConfigState {
 
 impl WebConfig {
     /// Resolves once another version of the file is in force.
-    #[doc(hidden)]
     pub fn replaced(&self) -> WaitForCancellationFutureOwned {
         self.0.current.load().replaced.clone().cancelled_owned()
     }
 
     /// From now on, a browser whose token is refused gets a link to `ui.sign_in_url`.
-    #[doc(hidden)]
     pub fn offer_sign_in(&self, config: &Config) {
         self.0.sign_in.get_or_init(|| SignIn::of(config));
     }
@@ -122,7 +120,6 @@ impl WebConfig {
     }
 
     /// Whether clients need a login or a certificate.
-    #[doc(hidden)]
     pub fn authenticates_clients(&self) -> bool {
         let file = self.0.current.load();
         file.requires_authentication || file.server_tls.as_ref().is_some_and(|tls| tls.requires_certificates)

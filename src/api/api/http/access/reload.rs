@@ -75,7 +75,6 @@ impl WebConfig {
     }
 
     /// Saves the keys of issuers in `dir`, for a start at which they are away.
-    #[doc(hidden)]
     pub fn keep_keys_in(&self, dir: &Path) {
         self.0.key_dir.get_or_init(|| dir.into());
     }
@@ -107,7 +106,6 @@ impl WebConfig {
         }
     }
 
-    #[doc(hidden)]
     pub fn status(&self) -> WebStatus {
         let certificate = self.0.current.load().server_tls.as_ref().and_then(|tls| tls.validity);
         let is_rejected = self.0.reload_successful.get() == 0;

@@ -29,7 +29,6 @@ impl WebConfig {
 
     /// Reads the file as a node would, but fails on any objection. `has_run` is whether `data_dir` is a node's. If it is
     /// not, also returns what would keep a node of an earlier release from being upgraded.
-    #[doc(hidden)]
     pub fn check(config: &Config, has_run: bool) -> Result<(Self, Vec<String>), WebError> {
         if config.web_config_file.is_empty() {
             return Ok(Default::default());
@@ -46,7 +45,6 @@ impl WebConfig {
 
     /// For a starting node: waits until the file has stopped changing, and registers the metrics.
     #[metrolith_macros::boxed]
-    #[doc(hidden)]
     pub async fn start(config: &Config, has_run: bool, registry: &mut Registry) -> Result<Self, WebError> {
         let path = Path::new(&config.web_config_file);
         let past = Past::of(&config.data_dir, has_run)?;

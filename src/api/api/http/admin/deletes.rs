@@ -107,7 +107,7 @@ async fn preview(
     let table = table_of(app, &tenant).await?;
     let job = QueryJob { tenant, kind: QueryKind::Series, text: request.selectors.join(" "), times: None };
     let snapshot = table.clone();
-    let found = app.queries.look_up_as(reader, job, move |querier, active| {
+    let found = app.queries.look_up(reader, job, move |querier, active| {
         Box::pin(async move {
             let series = querier.series_ignoring_lookback(&active.job.tenant, &matchers, range, &active.budget).await?;
             // Without raw samples, the summary of an hour that the range cuts cannot be computed again.

@@ -107,7 +107,7 @@ async fn count_labels(
         }
     }
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
-    let lookup = app.queries.look_up_as(reader, job, move |querier, active| {
+    let lookup = app.queries.look_up(reader, job, move |querier, active| {
         async move { querier.label_counts(&active.job.tenant, &matchers, &active.budget).await }.boxed()
     });
     lookup.await.map_err(|e| ApiError::of(&e))

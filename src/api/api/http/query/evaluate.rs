@@ -176,7 +176,7 @@ async fn run(
     };
     let precision = if params.get("resolution") == Some("exact") { Precision::Exact } else { Precision::Estimated };
     let unimported = import_warning(app, &request);
-    match app.queries.run_observed(reader, request, observers, precision).await {
+    match app.queries.run(reader, request, observers, precision).await {
         Ok(mut output) => {
             if let Some(warning) = unimported {
                 output.result.annotations.storage_warning(warning);

@@ -47,7 +47,7 @@ pub(super) async fn exemplars(
     }
     let text = params.get("query").unwrap_or_default().to_owned();
     let job = QueryJob { tenant, kind: QueryKind::Exemplars, text, times: None };
-    let lookup = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let lookup = app.queries.look_up(&reader, job, move |querier, active| {
         async move { querier.exemplars(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
     let JobOutput { value, active } = lookup.await.map_err(|e| ApiError::of(&e))?;

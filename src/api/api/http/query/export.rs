@@ -28,7 +28,7 @@ pub(super) async fn next(
     params: Params,
 ) -> Result<Response, ApiError> {
     let (job, matchers, range) = parse(tenant, &params)?;
-    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let found = app.queries.look_up(&reader, job, move |querier, active| {
         async move { querier.export(&active.job.tenant, &matchers, range, &active.budget).await?.next_samples().await }.boxed()
     });
     Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
@@ -42,7 +42,7 @@ pub(super) async fn places(
     params: Params,
 ) -> Result<Response, ApiError> {
     let (job, matchers, range) = parse(tenant, &params)?;
-    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let found = app.queries.look_up(&reader, job, move |querier, active| {
         async move { querier.places(&active.job.tenant, (&matchers, range), &active.budget).await }.boxed()
     });
     Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
@@ -65,7 +65,7 @@ pub(super) async fn series(
     let after = params.get("after").map(serde_json::from_str::<BTreeMap<String, String>>).transpose();
     let after =
         after.map_err(|e| ApiError::parameter("after", format!("expected the `next` of the last page: {e}")))?;
-    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let found = app.queries.look_up(&reader, job, move |querier, active| {
         let after = after.as_ref().map(Labels::from_pairs);
         async move { querier.series_page(&active.job.tenant, (&matchers, range), after.as_ref(), &active.budget).await }
             .boxed()
@@ -84,7 +84,7 @@ pub(super) async fn rollups(
     let (job, matchers, range) = parse(tenant, &params)?;
     let from = params.get("from").map_or(Ok(Position::at(range.start)), serde_json::from_str);
     let from = from.map_err(|e| ApiError::parameter("from", format!("expected the `next` of the last page: {e}")))?;
-    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let found = app.queries.look_up(&reader, job, move |querier, active| {
         async move {
             let now = active.budget.now_ms();
             let is_kept = |labels: &Labels, t: i64| !limits.is_expired(labels, true, now.saturating_sub(t));

@@ -56,7 +56,7 @@ pub(in crate::api::http) async fn federate(
     let job = QueryJob { tenant, kind: QueryKind::Federate, text, times: None };
     let accept = headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or_default();
     let allow_utf8 = accept.contains(ALLOW_UTF8);
-    match app.queries.newest_as(&reader, job, selectors, app.queries.now_ms(), external).await {
+    match app.queries.newest(&reader, job, selectors, app.queries.now_ms(), external).await {
         Err(e) => read_error(&e),
         Ok(JobOutput { value, active }) => {
             let format = FederateFormat::preferred(accept);

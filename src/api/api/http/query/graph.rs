@@ -56,7 +56,7 @@ pub(in crate::api::http) async fn graph(
         no_cache: true,
         partial: false,
     };
-    match app.queries.run_observed(&reader, request, QueryObservers::default(), Precision::Exact).await {
+    match app.queries.run(&reader, request, QueryObservers::default(), Precision::Exact).await {
         _ if text.is_empty() => page.push_str("<p>No query is given."),
         Ok(output) => render_table(&mut page, &output.result.value),
         Err(e) => page.push_str(&format!("<p>{}", escape_html(&e.to_string()))),

@@ -153,7 +153,7 @@ pub(super) async fn metadata(
     let metric = params.get("metric").map(str::to_owned);
     let text = metric.clone().unwrap_or_default();
     let job = QueryJob { tenant, kind: QueryKind::Metadata, text, times: None };
-    let rows = app.queries.look_up_as(&reader, job, move |querier: &Querier, active: &ActiveQuery| {
+    let rows = app.queries.look_up(&reader, job, move |querier: &Querier, active: &ActiveQuery| {
         async move { querier.metadata(&active.job.tenant, metric.as_deref(), &active.budget).await }.boxed()
     });
     let JobOutput { value: mut rows, active } = rows.await.map_err(|e| ApiError::of(&e))?;

@@ -91,7 +91,7 @@ async fn samples(
     queries: Vec<ReadQuery>,
     options: ReadOptions,
 ) -> Result<Response, Error> {
-    let JobOutput { value: encoded, active } = app.queries.read_samples_as(reader, job, queries, options).await?;
+    let JobOutput { value: encoded, active } = app.queries.read_samples(reader, job, queries, options).await?;
     active.budget.charge(snap::raw::max_compress_len(encoded.len()) as u64)?;
     let compressed = snap::raw::Encoder::new().compress_vec(&encoded);
     let compressed = compressed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
@@ -111,7 +111,7 @@ async fn chunks(
     queries: Vec<ReadQuery>,
     options: ReadOptions,
 ) -> Result<Response, Error> {
-    let mut frames = app.queries.read_chunks_as(reader, job, queries, options);
+    let mut frames = app.queries.read_chunks(reader, job, queries, options);
     // An error before the first frame sets the status code; a later one aborts the connection.
     let first = frames.recv().await.transpose()?;
     let rest = stream::unfold((first.map(Ok), frames), |(pending, mut frames)| async move {

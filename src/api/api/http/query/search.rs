@@ -149,9 +149,8 @@ async fn respond(
     let (batch_size, include_scores) = (search_request.batch_size, search_request.include_scores);
     let text = params.all("search[]").collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Labels, text, times: None };
-    let found = app
-        .queries
-        .look_up_as(reader, job, move |querier, active| find(querier, active, search_request, target, stats));
+    let found =
+        app.queries.look_up(reader, job, move |querier, active| find(querier, active, search_request, target, stats));
     let found = found.await.map_err(|e| ApiError::of(&e))?;
     let SearchResults { hits, mut trailer, metadata, stats } = found.value;
     let caveat = found.active.caveat.get().copied();

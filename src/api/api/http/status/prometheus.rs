@@ -190,7 +190,7 @@ pub(super) async fn tsdb(
 ) -> Result<Response, ApiError> {
     let top_limit = top_limit(&params)?;
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
-    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let found = app.queries.look_up(&reader, job, move |querier, active| {
         async move { querier.statistics(&active.job.tenant, top_limit, &active.budget).await }.boxed()
     });
     let JobOutput { value: found, active } = found.await.map_err(|e| ApiError::of(&e))?;
@@ -235,7 +235,7 @@ pub(super) async fn blocks(
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
     let found = app
         .queries
-        .look_up_as(&reader, job, |querier, active| querier.table_blocks(&active.job.tenant, &active.budget).boxed());
+        .look_up(&reader, job, |querier, active| querier.table_blocks(&active.job.tenant, &active.budget).boxed());
     let JobOutput { value: found, active } = found.await.map_err(|e| ApiError::of(&e))?;
     let listed = found.raw.iter().chain(found.rollups.iter().filter(|_| includes_rollups));
     let blocks: Vec<Value> = listed.map(|block| describe(block, app.compactor.is_quarantined(block))).collect();

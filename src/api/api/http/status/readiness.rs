@@ -44,7 +44,6 @@ impl Readiness {
     }
 
     /// Records why other nodes would answer better than this one, if they would.
-    #[doc(hidden)]
     pub fn set_impairment(&self, reason: Option<&'static str>) {
         *self.impairment.lock() = reason;
     }

@@ -132,7 +132,7 @@ pub(super) async fn metadata(
 
 async fn recent_metrics(app: &App, reader: &Reader, tenant: TenantId) -> Result<BTreeSet<String>, ApiError> {
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: "targets/metadata".to_owned(), times: None };
-    let found = app.queries.look_up_as(reader, job, move |querier, active| {
+    let found = app.queries.look_up(reader, job, move |querier, active| {
         async move {
             let recent = TimeRange::new(active.budget.now_ms().saturating_sub(DAY_MS), i64::MAX);
             querier.label_values(&active.job.tenant, METRIC_NAME, &[], recent, &active.budget).await

@@ -57,7 +57,7 @@ pub(super) async fn of_tenant(
     }
     let text = params.get("selector").unwrap_or_default().to_owned();
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
-    let lookup = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let lookup = app.queries.look_up(&reader, job, move |querier, active| {
         async move { Ok(report.describe(&querier.usage(&active.job.tenant, &report.request, &active.budget).await?)) }
             .boxed()
     });
@@ -80,7 +80,7 @@ pub(in crate::api::http) async fn of_all_tenants(
     };
     let job = QueryJob { tenant: TenantId::admin(), kind: QueryKind::Statistics, text: String::new(), times: None };
     let scope = (report.request.range, report.request.includes_heads);
-    let lookup = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let lookup = app.queries.look_up(&reader, job, move |querier, active| {
         async move { Ok(report.describe(&querier.usage_by_tenant(&tenants, scope, &active.budget).await?)) }.boxed()
     });
     let found = lookup.await.map_err(|e| ApiError::of(&e))?;

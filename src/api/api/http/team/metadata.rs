@@ -107,7 +107,7 @@ impl MetadataGuard {
         let (own, reader) = (Arc::clone(&self.selectors), Reader::UNRESTRICTED);
         let text = "check of a team's metadata".to_owned();
         let job = QueryJob { tenant: tenant.clone(), kind: QueryKind::Statistics, text, times: None };
-        let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+        let found = app.queries.look_up(&reader, job, move |querier, active| {
             async move { judge(querier, active, &own, &rows).await }.boxed()
         });
         match tokio::time::timeout(timeout, found).await {

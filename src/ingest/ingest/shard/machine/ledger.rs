@@ -37,7 +37,6 @@ pub struct Ledger {
     /// The last delete applied, by tenant.
     pub deletes: BTreeMap<String, AppliedDelete>,
     /// The shard's own splits, by tenant.
-    #[doc(hidden)]
     pub splits: BTreeMap<TenantId, Splits>,
 }
 
@@ -63,7 +62,6 @@ impl Ledger {
         splits.iter().all(|split| split.shard_of(key) == split.shard)
     }
 
-    #[doc(hidden)]
     pub fn split_count(&self, tenant: &TenantId) -> u32 {
         self.splits.get(tenant).map_or(0, |splits| splits.len() as u32)
     }

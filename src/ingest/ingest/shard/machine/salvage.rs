@@ -31,7 +31,6 @@ use crate::raft::{SnapshotWriter, StateMachine};
 
 /// A shard state that is being rebuilt from a damaged log.
 pub struct SalvagedShard {
-    #[doc(hidden)]
     pub state: SharedShard,
     machine: ShardMachine,
     /// Counts of new series per tenant. The state machine requires them, but a salvage enforces no limits.

@@ -49,8 +49,6 @@ pub struct Aggregation {
     hasher: RandomState,
     pub(crate) groups: Vec<AggregationGroup>,
     buf: String,
-    /// Whether the state is exchanged as rows (`compat`).
-    pub(crate) is_mergeable: bool,
     /// Whether the ranks of the input series tell their label order.
     is_ranked: bool,
 }
@@ -70,8 +68,6 @@ pub(crate) struct AggregationGroup {
     /// The least origin and the lowest rank among the group's series, which order the groups.
     pub(crate) origin: Option<Origin>,
     pub(crate) rank: u32,
-    /// The partition of one of the group's series, for its row.
-    pub(crate) partition: u32,
     pub(crate) floats: Floats,
     /// One per step; empty until the first histogram arrives.
     histograms: Vec<HistogramSum>,
@@ -89,7 +85,6 @@ impl Aggregation {
             hasher: RandomState::default(),
             groups: Vec::new(),
             buf: String::new(),
-            is_mergeable: false,
             is_ranked: true,
         }
     }
@@ -263,7 +258,6 @@ impl AggregationGroup {
             has_ignored_histograms: false,
             origin: None,
             rank: u32::MAX,
-            partition: 0,
             floats: Floats::new(op, steps),
             histograms: Vec::new(),
         }
@@ -320,6 +314,3 @@ impl AggregationGroup {
         }
     }
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_aggregate::*;

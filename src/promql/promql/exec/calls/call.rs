@@ -328,6 +328,3 @@ fn open_metrics_float(v: f64) -> String {
     let is_integer = !text.contains(['.', 'e', 'N', 'I']);
     if is_integer { format!("{text}.0") } else { text }
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_call::*;

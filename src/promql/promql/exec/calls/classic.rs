@@ -222,6 +222,3 @@ impl BucketKeys {
         }
     }
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_classic::*;

@@ -288,7 +288,6 @@ impl RangeFunction {
 
     /// Like [`RangeFunction::eval_hours`], for a series that may have native histograms. `samples` must include the key
     /// samples of their hours.
-    #[doc(hidden)]
     pub fn eval_rollup(
         &mut self,
         labels: &Labels,

@@ -239,6 +239,3 @@ pub fn note(found: Findings, metric: &str, span: Span, notes: &mut Annotations) 
     warnings.into_iter().filter(|(f, _)| found.has(*f)).for_each(|(_, text)| notes.warning(span, text));
     infos.into_iter().filter(|(f, _)| found.has(*f)).for_each(|(_, text)| notes.info(span, text));
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_range_histogram::*;

@@ -45,7 +45,6 @@ pub(super) struct Coordinator<'a> {
 
 impl Engine {
     /// Like [`Engine::evaluate`]. `division` comes from [`Engine::divide`].
-    #[doc(hidden)]
     pub fn evaluate_divided(
         &self,
         division: &Division,

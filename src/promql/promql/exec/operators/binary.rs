@@ -201,6 +201,3 @@ fn map_with_scalar(values: &mut [f64], scalar: &ScalarColumn, f: impl Fn(f64, f6
         ScalarColumn::Steps(steps) => values.iter_mut().zip(steps).for_each(|(v, s)| *v = apply(*v, *s)),
     }
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_binary::*;

@@ -113,6 +113,3 @@ pub(crate) fn retain_steps(Column { values, histograms }: &mut Column, keep: imp
     values.iter_mut().enumerate().filter(|(step, _)| !keep(*step)).for_each(|(_, v)| *v = ABSENT);
     histograms.retain(|(step, _)| keep(*step as usize));
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_set::*;

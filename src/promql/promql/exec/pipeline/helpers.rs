@@ -78,9 +78,6 @@ impl Drop for HelperPermits<'_> {
     }
 }
 
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_helpers::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

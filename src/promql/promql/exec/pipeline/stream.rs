@@ -184,17 +184,6 @@ impl Pipeline {
         self.worker.rules.removal = NameRemoval::Delayed;
     }
 
-    /// Sorts computed series by labels, keeping their ranks.
-    pub fn order_by_labels(&mut self) {
-        let all = self.series.as_slice();
-        let is_stored = matches!(all.first(), Some((_, InputSeries::Stored(_))));
-        if !is_stored && !all.is_sorted_by(|(_, a), (_, b)| a.labels() <= b.labels()) {
-            let mut sorted: Vec<RankedSeries> = std::mem::take(&mut self.series).collect();
-            sorted.sort_by(|(_, a), (_, b)| a.labels().cmp(b.labels()));
-            self.series = sorted.into_iter();
-        }
-    }
-
     /// Whether the leaf or any stage drops metric names.
     pub fn drops_names(&self) -> bool {
         self.worker.stages.iter().any(Stage::drops_name) || self.worker.leaf.drops_names()
@@ -383,6 +372,3 @@ fn has_metadata(labels: &Labels) -> bool {
 pub fn per_step(params: Vec<ScalarColumn>, steps: usize) -> Vec<Vec<f64>> {
     params.into_iter().map(|p| p.to_vec(steps)).collect()
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_stream::*;

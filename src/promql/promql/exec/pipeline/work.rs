@@ -418,6 +418,3 @@ fn annotate_non_counter(
         notes.info(function.span, format!("{text}, got {}: {}", Quoted(declared_type), Quoted(metric)));
     }
 }
-
-#[doc(hidden)]
-pub use crate::promql::compat::in_exec_work::*;

@@ -59,7 +59,6 @@ impl Key {
 }
 
 impl Op {
-    #[doc(hidden)]
     pub fn can_be_cut(&self) -> bool {
         Key::of(self).is_some()
     }

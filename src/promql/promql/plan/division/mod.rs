@@ -122,7 +122,6 @@ pub struct Lookup<'p> {
 }
 
 impl Op {
-    #[doc(hidden)]
     pub fn lookup(&self) -> Option<Lookup<'_>> {
         let &Self::VectorBinary { op, lhs, rhs, return_bool, ref matching } = self else { return None };
         let (many, one) = if matching.cardinality == Cardinality::OneToMany { (rhs, lhs) } else { (lhs, rhs) };

@@ -47,7 +47,6 @@ pub struct SeriesPage {
 }
 
 impl Querier {
-    #[doc(hidden)]
     pub async fn series_page(
         &self,
         tenant: &TenantId,

@@ -30,7 +30,6 @@ pub struct Place {
 }
 
 impl Querier {
-    #[doc(hidden)]
     pub async fn places(
         &self,
         tenant: &TenantId,

@@ -120,7 +120,7 @@ pub(in crate::api::http::query) async fn advise(
     let metric = params.get("metric").ok_or_else(|| ApiError::parameter("metric", "expected a metric's name"))?;
     let facts = Facts::of(&app, &web, &tenant, metric).await?;
     let job = QueryJob { tenant: tenant.clone(), kind: QueryKind::Statistics, text: metric.to_owned(), times: None };
-    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let found = app.queries.look_up(&reader, job, move |querier, active| {
         async move {
             let range = TimeRange::new(active.budget.now_ms() - proof::RANGE_MS, active.budget.now_ms());
             let used = resolve((querier, active), &facts.uses, &[facts.metric.as_str()], range).await?.pop();

@@ -58,7 +58,7 @@ pub(in crate::api::http::query) async fn locate(
     });
     let text = matchers[0].to_string();
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
-    let found = app.queries.look_up_as(&reader, job, move |querier, active| {
+    let found = app.queries.look_up(&reader, job, move |querier, active| {
         async move {
             let (mut jobs, mut is_pushed) = (BTreeSet::new(), false);
             let visit = |labels: Labels| match pools.get_mut(&target_of(&labels)) {

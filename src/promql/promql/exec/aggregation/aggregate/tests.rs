@@ -143,17 +143,3 @@ fn a_large_group_is_written_as_several_records() {
     records.iter().for_each(|record| copy.read(record).unwrap());
     assert_eq!(answer(copy), answer(whole));
 }
-
-#[test]
-fn rows_carry_every_operator_without_a_parameter() {
-    for op in operators().filter(|op| !op.has_param()) {
-        // The sum of this mean overflows.
-        let unit = if op == AggregateOp::Avg { 2f64.powi(1021) } else { 1.0 };
-        let all: Vec<Series> = (0..8).map(|n| constant(n, n as f64 * unit)).collect();
-        let mut merged = aggregated(op, &all[..4]);
-        for row in aggregated(op, &all[4..]).into_rows() {
-            merged.absorb(row, &mut budget()).unwrap();
-        }
-        assert_eq!(answer(merged), answer(aggregated(op, &all)), "{op}");
-    }
-}

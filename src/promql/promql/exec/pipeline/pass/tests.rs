@@ -8,7 +8,6 @@ use crate::model::{Labels, StepGrid};
 use crate::promql::batches::{BatchSource, Delivery, NextBatch, SelectKind, Selected, SeriesBatches};
 use crate::promql::exec::control::CancelToken;
 use crate::promql::exec::helpers::Helpers;
-use crate::promql::exec::partial::encode_chunks;
 use crate::promql::exec::result::QueryStats;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::memory::{MemorySource, Point};
@@ -84,22 +83,14 @@ fn source(batch: Option<u32>) -> TestSource {
     TestSource { all, batch }
 }
 
-/// All that a client or a merging node can see. `Debug` prints floats exactly.
+/// All that a client can see. `Debug` prints floats exactly.
 fn answer(engine: &Engine, source: &TestSource, query: &str, times: Times) -> String {
     let plan = engine.plan(&parse(query, ParseOptions::all()).unwrap(), times).unwrap();
-    let (cancel, fragments) = (CancelToken::default(), plan.fragments());
+    let cancel = CancelToken::default();
     let fetched = block_on(engine.select(source, &plan, |_| true, &cancel)).unwrap();
     let result = engine.evaluate_selected(&plan, fetched, times, &cancel, None);
     let result = result.map(|r| (r.value, r.annotations, QueryStats { peak_samples: 0, ..r.stats }));
-    let is_wanted = |request| fragments.iter().any(|fragment| fragment.request == request);
-    let fetched = block_on(engine.select(source, &plan, is_wanted, &cancel)).unwrap();
-    let partials = engine.partials_of_selected(&plan, &fragments, fetched, &cancel, None).map(|mut partials| {
-        // A single group needs no order, so any series may stand for it.
-        let rows = partials.iter_mut().flat_map(|partial| &mut partial.rows);
-        rows.filter(|row| row.labels == Labels::empty()).for_each(|row| row.first = Labels::empty());
-        encode_chunks(&partials)
-    });
-    format!("{result:?} {partials:?}")
+    format!("{result:?}")
 }
 
 #[test]
