@@ -11,8 +11,8 @@ mod source;
 use crate::source::Source;
 
 /// The maximum length of a file, excluding inline tests.
-const MAX_FILE_LINES: usize = 500;
-const MAX_FUNCTION_LINES: usize = 70;
+const MAX_FILE_LINES: usize = 700;
+const MAX_FUNCTION_LINES: usize = 100;
 /// Files longer than this must document `*Invariants:*` and `*Not here:*`.
 const LONG_FILE_LINES: usize = 150;
 

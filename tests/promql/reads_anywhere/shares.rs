@@ -21,7 +21,7 @@ fn asker(world: &World, setup: Setup) -> Arc<Queries> {
 }
 
 async fn answer(node: &Arc<Queries>, request: QueryRequest) -> EvalResult {
-    let response = run(&node, QueryRequest { no_cache: true, ..request }).await;
+    let response = run(node, QueryRequest { no_cache: true, ..request }).await;
     response.map(|response| QueryResult::clone(&response.result)).map_err(|e| EvalError::Query(e.to_string()))
 }
 

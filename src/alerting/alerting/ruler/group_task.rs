@@ -272,59 +272,92 @@ impl<'a> GroupTask<'a> {
         Ok(())
     }
 
-    /// Returns the time that the queries spent computing.
+    /// Evaluates a step, has it decided, stores its samples and notifies. Returns the time that the queries spent
+    /// computing.
     async fn run_step(&mut self, at: StepPosition) -> Result<Duration, Error> {
-        let (context, key) = (self.context, self.key);
         let (results, work) = measure_work(self.evaluate(at).boxed()).await;
-        let mut results = results?;
+        let results = self.decide(at, results?).await?;
+        let notifies = at.step == self.group.definition.last_step() || fires_or_resolves(&results, at.slot);
+        self.adopt(at, results);
+        self.writer.write(&self.group, at.step);
+        if notifies {
+            self.context.notifier.queue_due_alerts(self.key, &self.group, &self.rules);
+        }
+        self.writer.queue.settle(self.context.client.host.timing()).await;
+        Ok(work)
+    }
+
+    /// Commits the results of a step, or failures if they are too large. Returns what was committed.
+    async fn decide(&mut self, at: StepPosition, mut results: Vec<RuleState>) -> Result<Vec<RuleState>, Error> {
         let mut decision = Decide::new(self.base(), &self.group, at, &results);
-        let has_parts = context.supports(protocol::DECISIONS_IN_PARTS);
+        let has_parts = self.context.supports(protocol::DECISIONS_IN_PARTS);
         let max_bytes = if has_parts { MAX_RESULT_BYTES } else { MAX_UNSPLIT_RESULT_BYTES };
         if decision.bytes() > max_bytes {
             let reason = format!("the results of this step take more than {max_bytes} bytes");
             results = self.group.failed_results(at, &reason);
             decision = Decide::new(self.base(), &self.group, at, &results);
         }
-        context.commit_decision(&decision).await?;
-        let notifies = at.step == self.group.definition.last_step() || fires_or_resolves(&results, at.slot);
-        let decided = Arc::new(self.group.with_decision(at, results));
-        log_failures(key, &self.group, &decided, at);
-        self.group = decided;
-        context.metrics.record_decision(key, &self.group, at);
-        self.writer.write(&self.group, at.step);
-        if notifies {
-            context.notifier.queue_due_alerts(key, &self.group, &self.rules);
-        }
-        self.writer.queue.settle(self.context.client.host.timing()).await;
-        Ok(work)
+        self.context.commit_decision(&decision).await?;
+        Ok(results)
     }
 
+    /// Applies a decision to this task's copy of the group.
+    fn adopt(&mut self, at: StepPosition, results: Vec<RuleState>) {
+        let decided = Arc::new(self.group.with_decision(at, results));
+        log_failures(self.key, &self.group, &decided, at);
+        self.group = decided;
+        self.context.metrics.record_decision(self.key, &self.group, at);
+    }
+
+    /// Runs the queries of a step, and corrects their results for the input that they lacked.
     async fn evaluate(&mut self, at: StepPosition) -> Result<Vec<RuleState>, Error> {
         if at.step == 0 && !self.group.removed_series.is_empty() {
             self.spare_shared_series(at.slot);
         }
-        if at.step == 0 {
-            self.held = late_readers_of(&self.held, &self.rules);
-        }
-        // Taken before the queries, which miss a write that ends while they run.
-        self.held.extend(readers_of(&self.writer.queue.unwritten(at.slot), &self.rules));
+        self.find_held_rules(at);
         let awaited = self.awaited_history(at);
         let gap = self.gap_at(at.slot, awaited.as_ref().map_or(0, |awaited| awaited.waited_ms));
         let group = awaited.as_ref().map_or(&self.group, |awaited| &awaited.group);
         let mut results = self.context.evaluator.step(self.key, group, &self.rules, at, &gap).await?;
         hold_rules(group, at, &self.held, &mut results);
         refuse_growth(group, at, self.context.writer.ingest.config.memory(), &mut results);
+        self.add_errors(at, &mut results).await;
+        self.fit_to_level(gap.silences.is_some(), &mut results);
+        if let Some(awaited) = awaited {
+            awaited.hold(&mut results);
+        }
+        Ok(results)
+    }
+
+    /// This comes before the queries, which miss a write that ends while they run.
+    fn find_held_rules(&mut self, at: StepPosition) {
+        if at.step == 0 {
+            self.held = late_readers_of(&self.held, &self.rules);
+        }
+        self.held.extend(readers_of(&self.writer.queue.unwritten(at.slot), &self.rules));
+    }
+
+    /// Gives a rule whose query has succeeded the first of its other errors.
+    async fn add_errors(&mut self, at: StepPosition, results: &mut [RuleState]) {
         let lack = self.lack_of_input(at.step).await;
-        for (rule, state) in self.group.definition.step(at.step).into_iter().zip(&mut results) {
-            state.error = state.error.take().or_else(|| self.writer.queue.error(rule)).or_else(|| self.clipping(rule));
-            state.error = state.error.take().or_else(|| lack.clone().filter(|_| self.reads_samples(rule)));
+        for (rule, state) in self.group.definition.step(at.step).into_iter().zip(results) {
+            state.error = state
+                .error
+                .take()
+                .or_else(|| self.writer.queue.error(rule))
+                .or_else(|| self.clipping(rule))
+                .or_else(|| lack.clone().filter(|_| self.reads_samples(rule)));
+        }
+    }
+
+    /// Removes what some node of the cluster cannot decode.
+    fn fit_to_level(&self, has_silent_senders: bool, results: &mut [RuleState]) {
+        for state in results {
             state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);
-            if gap.silences.is_some() && !self.context.supports(protocol::NAMED_SENDERS) {
+            if has_silent_senders && !self.context.supports(protocol::NAMED_SENDERS) {
                 state.alerts.values_mut().for_each(|alert| alert.silent_sender = None);
             }
         }
-        awaited.inspect(|awaited| awaited.hold(&mut results));
-        Ok(results)
     }
 
     fn awaited_history(&self, at: StepPosition) -> Option<AwaitedHistory> {

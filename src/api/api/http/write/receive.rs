@@ -6,6 +6,7 @@
 //! *Not here:* formats and responses (the handlers), limits and durability (`ingest`).
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -29,13 +30,14 @@ use crate::api::http::team::Team;
 use crate::api::http::team::metadata::MetadataGuard;
 use crate::env::work::{offload, spawn};
 use crate::error::{HasKind, Kind};
-use crate::ingest::decode::Decoder;
+use crate::ingest::decode::{Decoder, PooledDecoder};
 use crate::ingest::limits::ha::HaRole;
 use crate::ingest::outcome::{Rejections, WriteOutcome};
-use crate::ingest::shaping::{Rights, set_labels};
+use crate::ingest::shaping::{MovedSeries, Rights, set_labels};
 use crate::ingest::write::Write;
 use crate::ingest::{IngestError, Origin, thanos};
-use crate::model::{BatchBuilder, Labels, TenantId};
+use crate::model::labels::LabelBounds;
+use crate::model::{Batch, BatchBuilder, Labels, TenantId};
 
 /// A larger message is decoded on another thread.
 const MAX_INLINE_BYTES: usize = 256 << 10;
@@ -93,6 +95,34 @@ impl<'a> Push<'a> {
         self.extra_labels.is_some() || self.thanos_tenant.is_some()
     }
 
+    /// Decodes a message once the gate gives the request its turn, and charges the batch to the request.
+    async fn decode<T: Send + 'static>(
+        &mut self,
+        message: impl Deref<Target = [u8]> + Send + 'static,
+        decode: impl FnOnce(&[u8], &mut BatchBuilder, &mut Rejections) -> Result<T, WriteFailure> + Send + 'static,
+    ) -> Result<(T, PooledDecoder), WriteFailure> {
+        let length = message.len();
+        // This much for the batch at first, and the rest when its size is known.
+        self.write.permit.grow(length)?;
+        self.write.permit.wait_for_turn(self.app.ingest.config.write.timeout).await?;
+        let mut pooled = self.app.ingest.decoders.take();
+        let mut builder = BatchBuilder::extending(self.tenant, std::mem::take(&mut pooled.batch));
+        let work = async move {
+            let report = decode(&message[..], &mut builder, &mut pooled.rejected);
+            (pooled.batch, pooled.bounds) = builder.finish();
+            report.map(|report| (report, pooled))
+        };
+        let (report, pooled) = if length > MAX_INLINE_BYTES {
+            let _thread = DECODING_THREADS.acquire().await;
+            offload(work).await.map_err(task_failure)??
+        } else {
+            work.await?
+        };
+        // The message is freed by now.
+        self.write.permit.grow(pooled.batch.bytes().saturating_sub(2 * length))?;
+        Ok((report, pooled))
+    }
+
     /// Stores a request whose decoding began at `started_at`. After a failure, `outcome` counts the samples that are
     /// known to be stored.
     pub(super) async fn store(
@@ -101,8 +131,23 @@ impl<'a> Push<'a> {
         started_at: Duration,
         outcome: &mut WriteOutcome,
     ) -> Result<(), WriteFailure> {
-        let ingest = &self.app.ingest;
         outcome.rejected = std::mem::take(rejected);
+        self.add_labels(batch, bounds)?;
+        self.drop_forbidden_metadata(batch).await;
+        if let Err(e) = self.write.store((&mut *batch, *bounds), outcome).await {
+            return Err(self.explain(e).await);
+        }
+        let moved = std::mem::take(self.write.moved.get_mut());
+        self.reject_uncounted(batch, &moved, outcome).await?;
+        self.record_duration(started_at);
+        check_complete(outcome)?;
+        self.record_losses(&moved, outcome);
+        self.tell_rules(batch, &moved);
+        Ok(())
+    }
+
+    /// Adds the labels that the URL or a header names.
+    fn add_labels(&mut self, batch: &mut Batch, bounds: &mut LabelBounds) -> Result<(), WriteFailure> {
         if let Some(extra) = &self.extra_labels {
             self.write.permit.grow(batch.labels.len() + batch.series.len() * extra.canonical().len())?;
             set_labels(self.tenant, (batch, bounds), extra).map_err(|e| WriteFailure::new(Kind::Invalid, e))?;
@@ -111,51 +156,87 @@ impl<'a> Push<'a> {
             self.write.permit.grow(batch.labels.len() + batch.series.len() * name.len())?;
             thanos::add_tenant(self.tenant, (batch, bounds), name).map_err(|e| WriteFailure::new(Kind::Invalid, e))?;
         }
+        Ok(())
+    }
+
+    async fn drop_forbidden_metadata(&self, batch: &mut Batch) {
         if let Some(guard) = &self.metadata_guard
             && !batch.metadata.is_empty()
         {
             Box::pin(guard.keep_allowed(self.app, self.tenant, &mut batch.metadata)).await;
         }
-        match self.write.store((&mut *batch, *bounds), outcome).await {
-            Err(e @ IngestError::AppendTimeout { .. }) => {
-                // The request has already waited for `write.timeout`, so a short delay to find the cause is acceptable.
-                let cause = self.app.cluster.quorum_loss().await.map_or_else(String::new, |loss| format!("; {loss}"));
-                return Err(WriteFailure::new(e.kind(), format!("{e}{cause}")));
-            }
-            Err(e) => {
-                let mut failure = WriteFailure::from(e);
-                if let Some(part) = self.write.moved.get_mut().iter().find(|part| part.is_cause) {
-                    failure.message = format!("in tenant {}: {}", part.tenant, failure.message);
-                }
-                return Err(failure);
-            }
-            Ok(()) => {}
+    }
+
+    /// Adds to an error the lost quorum that caused it, or the other tenant in which it happened.
+    async fn explain(&mut self, e: IngestError) -> WriteFailure {
+        if matches!(e, IngestError::AppendTimeout { .. }) {
+            // The request has already waited for `write.timeout`, so a short delay to find the cause is acceptable.
+            let cause = self.app.cluster.quorum_loss().await.map_or_else(String::new, |loss| format!("; {loss}"));
+            return WriteFailure::new(e.kind(), format!("{e}{cause}"));
         }
-        let moved = std::mem::take(self.write.moved.get_mut());
-        let parts = || moved.iter().map(|part| (&part.tenant, &part.batch)).chain([(self.tenant, &*batch)]);
-        for (tenant, batch) in
-            Vec::from_iter(parts().filter(|(id, batch)| self.app.queries.may_be_uncounted(id, batch)))
-        {
+        let mut failure = WriteFailure::from(e);
+        if let Some(part) = self.write.moved.get_mut().iter().find(|part| part.is_cause) {
+            failure.message = format!("in tenant {}: {}", part.tenant, failure.message);
+        }
+        failure
+    }
+
+    async fn reject_uncounted(
+        &self,
+        batch: &Batch,
+        moved: &[MovedSeries],
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let queries = &self.app.queries;
+        let doubtful = by_tenant(self.tenant, batch, moved).filter(|(id, batch)| queries.may_be_uncounted(id, batch));
+        for (tenant, batch) in Vec::from_iter(doubtful) {
             // Boxed to keep the future of every write small.
-            let check = Box::pin(self.app.queries.reject_uncounted(tenant, batch, outcome));
-            check.await.map_err(IngestError::ReadStored)?;
+            Box::pin(queries.reject_uncounted(tenant, batch, outcome)).await.map_err(IngestError::ReadStored)?;
         }
+        Ok(())
+    }
+
+    fn record_duration(&self, started_at: Duration) {
+        let ingest = &self.app.ingest;
         ingest.metrics.write_seconds.observe(ingest.clock.monotonic().saturating_sub(started_at).as_secs_f64());
-        // The rest of a partly stored request is still on its way if the sender is told to retry.
-        if let Some(kind) = outcome.rejected.kind().filter(|kind| *kind != Kind::Invalid) {
-            return Err(WriteFailure::new(kind, outcome.rejected.to_string()));
+    }
+
+    fn record_losses(&self, moved: &[MovedSeries], outcome: &WriteOutcome) {
+        let problems = &self.app.ingest.flusher.bucket.problems;
+        losses::record(problems, self.tenant, outcome);
+        for part in moved {
+            losses::record(problems, &part.tenant, &part.outcome);
         }
-        losses::record(&ingest.flusher.bucket.problems, self.tenant, outcome);
-        moved.iter().for_each(|part| losses::record(&ingest.flusher.bucket.problems, &part.tenant, &part.outcome));
-        let (senders, role) = (&self.app.rules.context.senders, self.write.ha_role.take());
-        for (tenant, batch) in parts() {
+    }
+
+    /// Tells the rules how far this sender has come.
+    fn tell_rules(&mut self, batch: &Batch, moved: &[MovedSeries]) {
+        let senders = &self.app.rules.context.senders;
+        let role = self.write.ha_role.take();
+        for (tenant, batch) in by_tenant(self.tenant, batch, moved) {
             match &role {
                 None => senders.record(tenant, &self.client, batch),
                 Some(HaRole::Elected(replica)) => senders.record(tenant, &self.client.as_replica(replica), batch),
                 Some(HaRole::Predecessor) => senders.record_fill(tenant, &self.client, batch),
             }
         }
-        Ok(())
+    }
+}
+
+/// What a request has stored: the series that relabelling has moved, and then those of its own tenant.
+fn by_tenant<'a>(
+    tenant: &'a TenantId,
+    batch: &'a Batch,
+    moved: &'a [MovedSeries],
+) -> impl Iterator<Item = (&'a TenantId, &'a Batch)> {
+    moved.iter().map(|part| (&part.tenant, &part.batch)).chain([(tenant, batch)])
+}
+
+/// Fails if a retry could store more. The rest of a partly stored request is then still on its way.
+fn check_complete(outcome: &WriteOutcome) -> Result<(), WriteFailure> {
+    match outcome.rejected.kind() {
+        None | Some(Kind::Invalid) => Ok(()),
+        Some(kind) => Err(WriteFailure::new(kind, outcome.rejected.to_string())),
     }
 }
 
@@ -172,31 +253,15 @@ pub(super) async fn receive<T: Send + 'static>(
     request: Request,
     decode: impl FnOnce(&[u8], &mut BatchBuilder, &mut Rejections) -> Result<T, WriteFailure> + Send + 'static,
 ) -> Result<Received<T>, WriteFailure> {
-    let (app, (request, body)) = (Arc::clone(app), request.into_parts());
+    let app = Arc::clone(app);
+    let (request, body) = request.into_parts();
     let task = spawn(async move {
         let mut push = Push::begin(&app, origin, &tenant, &request)?;
         let message = read_decompressed(&request.headers, body, body_limit(&app), &mut push.write.permit).await?;
-        let (started_at, length) = (app.ingest.clock.monotonic(), message.len());
-        // This much for the batch at first, and the rest when its size is known.
-        push.write.permit.grow(length)?;
-        push.write.permit.wait_for_turn(app.ingest.config.write.timeout).await?;
-        let mut pooled = app.ingest.decoders.take();
-        let mut builder = BatchBuilder::extending(&tenant, std::mem::take(&mut pooled.batch));
-        let work = async move {
-            let report = decode(&message[..], &mut builder, &mut pooled.rejected);
-            (pooled.batch, pooled.bounds) = builder.finish();
-            report.map(|report| (report, pooled))
-        };
-        let (report, mut pooled) = if length > MAX_INLINE_BYTES {
-            let _thread = DECODING_THREADS.acquire().await;
-            offload(work).await.map_err(task_failure)??
-        } else {
-            work.await?
-        };
-        // The message is freed by now.
-        push.write.permit.grow(pooled.batch.bytes().saturating_sub(2 * length))?;
+        let started_at = app.ingest.clock.monotonic();
+        let (report, mut decoded) = push.decode(message, decode).await?;
         let mut outcome = WriteOutcome::default();
-        push.store(&mut pooled, started_at, &mut outcome).await?;
+        push.store(&mut decoded, started_at, &mut outcome).await?;
         Ok::<_, WriteFailure>(Received { report, outcome })
     });
     task.await.unwrap_or_else(|e| Err(task_failure(e)))
