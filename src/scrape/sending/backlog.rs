@@ -44,7 +44,8 @@ async fn tick(queue: &LedQueue, is_spilling: bool) -> Result<(), String> {
     }
     queue.commit(Change::ElapsedMs(TICK.as_millis() as u64)).await?;
     let settings = &queue.context.config.sending;
-    let (max_age_ms, (total, share)) = (settings.max_backlog.as_millis() as u64, memory(queue));
+    let max_age_ms = settings.max_backlog.as_millis() as u64;
+    let (total, share) = memory(queue);
     let overdue = queue.read(|queue| {
         let open = queue.parcels.last().filter(|last| !last.is_sealed)?;
         (queue.age_ms(open) >= MAX_OPEN_MS.min(max_age_ms / 2) || open.bytes > share / 4).then(|| queue.end() - 1)
