@@ -131,7 +131,8 @@ impl ClusterAdmin<'_> {
         self.begin_epoch(&state, (shards, state.newest_widths()), &|_| true).await
     }
 
-    /// Like [`Self::set_spread`], with widths.
+    /// Starts an epoch with new widths of tenants; `None` spreads all tenants. Fails if another epoch has started
+    /// since `state`.
     #[metrolith_macros::boxed]
     pub async fn set_widths(&self, state: &State, widths: Widths) -> Result<(), Error> {
         self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;

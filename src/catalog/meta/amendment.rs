@@ -1,4 +1,4 @@
-//! The commands from protocol level 12. They stand apart as [`Command`](super::Command) is public and exhaustive.
+//! The commands from protocol level 12. The earlier ones are in [`Command`].
 //!
 //! ```text
 //! kinds    25 set replication, 26 follow a table, 27 set the end of a drill, 28 forget a table,

@@ -27,7 +27,7 @@ impl PartById {
         if request.series_out_of_order_ms.is_some() {
             return None;
         }
-        let (known, rows) = local.known_keyed_rows(request, part.keyed())?;
+        let (known, rows) = local.known_rows(request, part.keyed())?;
         Some(Self { known, unknown: ShardRows { rows, keys: Vec::new(), metadata: part.metadata.clone(), ..*part } })
     }
 

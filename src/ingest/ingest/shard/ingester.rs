@@ -193,12 +193,9 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::known_rows`], for rows that may have their keys.
-    pub(crate) fn known_keyed_rows(
-        &self,
-        request: IngestRequest<'_>,
-        rows: KeyedRows<'_>,
-    ) -> Option<(KnownRows, Vec<u32>)> {
+    /// Encodes the rows of series that exist in this replica as a log section, and also returns the other rows.
+    /// Returns `None` if the section would be empty.
+    pub(crate) fn known_rows(&self, request: IngestRequest<'_>, rows: KeyedRows<'_>) -> Option<(KnownRows, Vec<u32>)> {
         let (mut resolved, mut unknown) = self.resolve(request, rows);
         if !unknown.is_empty() {
             // The two sets may go into different entries.

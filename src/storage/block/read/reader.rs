@@ -1,4 +1,4 @@
-//! A block with all its series in memory, for tools and users of the library that read most of it.
+//! A block with all its series in memory, for tools that read most of it.
 //!
 //! *Invariants:* label queries fetch nothing once the block is open.
 //!
