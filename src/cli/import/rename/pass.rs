@@ -1,7 +1,7 @@
 //! One pass of a rename over a period: compares the old series with the new ones, and may copy what these lack.
 //!
-//! *Invariants:* a batch of old series is in memory at a time. What a pass copies is one import, which it commits or
-//! ends empty.
+//! *Invariants:* only one batch of old series is in memory at a time. A pass writes all its copies to one import, and
+//! either commits that import or ends it empty.
 //!
 //! *Not here:* the order of the passes (`rename`), judging a series (`successor`).
 
