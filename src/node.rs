@@ -35,6 +35,7 @@ mod fitness;
 mod health;
 pub(crate) mod identity;
 mod joining;
+mod old_cluster;
 mod prober;
 mod prometheus_names;
 mod quiesce;

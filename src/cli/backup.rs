@@ -19,10 +19,10 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use prost::Message;
-use reqwest::{Method, StatusCode};
+use reqwest::Method;
 use tokio::runtime::{Builder, Runtime};
 
-use super::server::{Refusal, RetryingClient, ServerArgs};
+use super::server::{RetryingClient, ServerArgs};
 use super::table::print;
 use super::units;
 use crate::config::{bucket_url, new_directory_warning};
@@ -220,9 +220,6 @@ fn check_successor(copier: &Copier<'_>, current: &Manifest, former: &Manifest, a
 
 /// Tells the cluster of a complete backup.
 fn record(client: &RetryingClient<'_>) -> anyhow::Result<()> {
-    match client.send(Method::POST, "admin/backups", Bytes::new()) {
-        // A node of an earlier release does not watch backups.
-        Err(e) if e.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == StatusCode::NOT_FOUND) => Ok(()),
-        outcome => outcome.map(drop).context("the backup is complete, but the cluster has not recorded it"),
-    }
+    let outcome = client.send(Method::POST, "admin/backups", Bytes::new());
+    outcome.map(drop).context("the backup is complete, but the cluster has not recorded it")
 }

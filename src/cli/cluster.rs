@@ -166,7 +166,6 @@ impl ClusterClient {
             }
             Command::Status { json: false } => print(&table::table(&self.fetch_status().await?)),
             Command::Drain { node, copies, wait } => {
-                self.check_copies_kept(std::slice::from_ref(&node), &copies).await?;
                 // The drain does not depend on the status; `report_progress` tells if it cannot be fetched.
                 let lacks_zones = self.fetch_status().await.is_ok_and(|view| view.lacks_zones_without(&node));
                 self.change("drain", vec![("node", node.clone()), copies.parameter()]).await?;
@@ -187,9 +186,6 @@ impl ClusterClient {
                 self.report_progress(ChangeGoal::InPlace, wait, ALL_IN_PLACE).await
             }
             Command::Remove { nodes, force, lose_data, copies, wait } => {
-                if force && !lose_data {
-                    self.check_copies_kept(&nodes, &copies).await?;
-                }
                 let flags = [("force", force.to_string()), ("lose_data", lose_data.to_string()), copies.parameter()];
                 let form = nodes.iter().map(|node| ("node", node.clone())).chain(flags);
                 self.change("remove", form.collect()).await?;
@@ -224,19 +220,6 @@ impl ClusterClient {
     async fn fetch_status(&self) -> anyhow::Result<ClusterStatus> {
         let data = self.request("cluster?members=all", None).await?;
         serde_json::from_value(data).with_context(|| format!("parsing the cluster status from {}", self.url))
-    }
-
-    /// Fails if shards would lose copies when these nodes leave, and the server is too old to check that itself.
-    async fn check_copies_kept(&self, leaving_nodes: &[String], copies: &CopiesArgs) -> anyhow::Result<()> {
-        if copies.fewer_copies {
-            return Ok(());
-        }
-        let view = self.fetch_status().await?;
-        // A server that reports no protocol level is too old to make this check.
-        match view.shortage_without(leaving_nodes).filter(|_| view.protocol_level.is_none()) {
-            Some(shortage) => bail!("{shortage}. Start more nodes first, or confirm with --fewer-copies"),
-            None => Ok(()),
-        }
     }
 
     /// Reports the remaining work, or waits until it is done.

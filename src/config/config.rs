@@ -78,7 +78,7 @@ pub use roles::{Role, RoleSet};
 pub use rule_default::RuleDefault;
 use section::{Setting, SettingsSection};
 pub use settings::{Config, Flush, GrpcTls, Head, Limits, Log, Query, Raft, SelfMonitoring, Store, Ui, Write};
-pub use value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
+pub use value::{ByteSize, LogFormat, LogLevel, StringList};
 
 /// Why a configuration was rejected.
 #[derive(Debug, thiserror::Error)]

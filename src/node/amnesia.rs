@@ -22,7 +22,6 @@ use super::survivor::{RECOVERING_DIR, Survivor};
 use crate::env::work::SpawnBoxed;
 use crate::env::{LongLock, StateFile};
 use crate::ingest::Shards;
-use crate::meta::protocol;
 use crate::meta::{State, Views};
 use crate::raft::Host;
 use crate::store::Bucket;
@@ -154,7 +153,6 @@ pub(super) fn has_diverged(data_dir: &Path) -> bool {
 /// Hands the samples of a diverged directory to its cluster, which imports them.
 pub(super) async fn save_diverged(data_dir: &Path) -> anyhow::Result<()> {
     let mut survivor = Survivor::open(data_dir)?;
-    survivor.state().require_level(protocol::RECOVERY)?;
     let bucket = survivor.if_owned(Bucket::open(&survivor.identity.bucket)?).await?.fenced(&survivor.identity.cluster);
     survivor
         .save_shards(&bucket, &mut |saved| tracing::info!(group = saved.group, "saved to the archive for the cluster"))

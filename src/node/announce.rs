@@ -16,7 +16,7 @@ use tokio::sync::SetOnce;
 
 use super::bootstrap::JoinList;
 use super::identity::NodeIdentity;
-use super::{joining, startup};
+use super::{joining, old_cluster, startup};
 use crate::config::LiveConfig;
 use crate::meta::capacity::with_head_bytes;
 use crate::meta::credentials::with_credentials;
@@ -69,6 +69,9 @@ impl Announcer {
             if let Err(too_old) = admission::check_level(&state, &protocol::announced_version()) {
                 return too_old.message;
             }
+            if let Err(reason) = old_cluster::check_stopped(&self.meta.peers, &state, self.me.node()).await {
+                return reason;
+            }
             if has_announced && self.is_up_to_date(&state) {
                 if views.changed().await.is_none() {
                     return std::future::pending().await;
@@ -95,16 +98,14 @@ impl Announcer {
         }
     }
 
-    fn version(&self, state: &State) -> String {
-        let version = with_head_bytes(
-            protocol::announced_version_at(state.protocol_level()),
-            self.config.head.max_memory_bytes.0,
-        );
+    fn version(&self, reached: u32) -> String {
+        let version = with_head_bytes(protocol::announced_version_at(reached), self.config.head.max_memory_bytes.0);
         with_roles(with_credentials(version, &self.config), self.me.roles(self.config.role_set))
     }
 
     fn is_up_to_date(&self, state: &State) -> bool {
-        let (config, version) = (&self.config, self.version(state));
+        let config = &self.config;
+        let version = self.version(old_cluster::level_to_reach(state, self.me.node()));
         state.nodes.get(&self.me.node()).is_some_and(|node| {
             (&node.grpc, &node.http, &node.version) == (&self.address, &config.http.to_string(), &version)
                 && (&node.name, &node.zone) == (&config.node_name, &config.zone)
@@ -120,7 +121,7 @@ impl Announcer {
             zone: self.config.zone.clone(),
             grpc: self.address.clone(),
             http: self.config.http.to_string(),
-            version: self.version(state),
+            version: self.version(old_cluster::level_to_reach(state, self.me.node())),
             meta_replica: self.me.meta_replica().ok(),
             bucket: String::new(),
         };
@@ -199,7 +200,8 @@ impl Announcer {
             cluster: self.me.cluster.clone(),
             meta_replica: self.me.meta_replica().map_or(0, |replica| replica.0),
             bucket: String::new(),
-            version: self.version(&self.meta.views.current()),
+            // An old node may get this request, and must not raise the level of its running cluster.
+            version: self.version(self.meta.views.current().protocol_level()),
             ..startup::request(&self.config, &self.address)
         }
     }

@@ -26,7 +26,7 @@ use crate::ingest::decode::exposition;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::{Ingest, Origin};
 use crate::meta::sweep::Sweep;
-use crate::meta::{self, Command, protocol};
+use crate::meta::{self, Command};
 use crate::model::labels::LabelBounds;
 use crate::model::{Batch, Labels, NodeId, TenantId};
 use crate::sending;
@@ -77,14 +77,14 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
     }
 }
 
-/// Repacks the newly sealed chunks of the heads, once all nodes can read columnar ones.
+/// Repacks the newly sealed chunks of the heads.
 pub(super) async fn repack_heads(ingest: Arc<Ingest>) {
     let context = &ingest.distributor.context;
     loop {
         let mut due = Vec::clone(&context.shards.all());
         due.retain(|shard| shard.state.lock_read().head.needs_repacking());
         // Waking a thread costs more than the few chunks that a shard seals in a second, so all shards share a job.
-        while !due.is_empty() && context.views.current().protocol_level() >= protocol::COLUMNAR_CHUNKS {
+        while !due.is_empty() {
             due = match run_blocking(move || Vec::from_iter(due.into_iter().filter(|shard| repack_batch(shard)))).await
             {
                 Ok(unfinished) => unfinished,
@@ -252,9 +252,7 @@ impl Sweeper {
 
     /// Asks meta to drop the flush sequence numbers of shards whose epoch has been removed.
     async fn forget_retired_flushes(&self) {
-        let state = self.meta.views.current();
-        if state.protocol_level() >= protocol::FORGOTTEN_FLUSHES
-            && state.has_retired_flushes()
+        if self.meta.views.current().has_retired_flushes()
             && let Err(e) = self.meta.propose(Command::ForgetRetiredFlushes).await
         {
             tracing::debug!(error = %e, "cannot forget the flushes of retired epochs, the next sweep tries again");

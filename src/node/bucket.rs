@@ -26,7 +26,7 @@ use crate::config::LiveConfig;
 use crate::config::{self, Config};
 use crate::env::work::SpawnBoxed;
 use crate::env::{Backoff, StateFile, SystemDisk};
-use crate::meta::{self, Command, HorizonKeeper, MetaReply, protocol};
+use crate::meta::{self, Command, HorizonKeeper, MetaReply};
 use crate::store::DEPOSED;
 use crate::store::catalog::HorizonFile;
 use crate::store::catalog::tables::newest_version;
@@ -111,17 +111,12 @@ pub(super) async fn resolve_location(
     let current_url = if state.bucket.is_empty() { me.bucket.clone() } else { state.bucket.clone() };
     // A directory that left a link is no copy, and needs no check.
     let is_new_to_meta = current_url != new_url && relocation::moved_from(&current_url).as_ref() != Some(&new_url);
-    if is_new_to_meta && state.nodes.len() > 1 {
-        if is_owned_by(&current_url, &me.cluster).await {
-            bail!(PermanentFailure(format!(
-                "setting bucket: {new_url} is a copy of {current_url}, which the cluster uses. Set bucket to {current_url}; or, to \
+    if is_new_to_meta && state.nodes.len() > 1 && is_owned_by(&current_url, &me.cluster).await {
+        bail!(PermanentFailure(format!(
+            "setting bucket: {new_url} is a copy of {current_url}, which the cluster uses. Set bucket to {current_url}; or, to \
                  move it, stop all nodes, update the copy and remove {} from {current_url}",
-                layout::OWNER
-            )));
-        }
-        if state.protocol_level() < protocol::MOVED_BUCKET {
-            bail!("cannot move the bucket from {current_url} to {new_url}: upgrade all nodes first");
-        }
+            layout::OWNER
+        )));
     }
     if is_new_to_meta {
         // The replayed log may not have the newest table versions yet.

@@ -19,7 +19,7 @@ use prometheus_client::registry::Registry;
 use crate::env::clock::until_next;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use crate::meta::placement::META_VOTERS;
-use crate::meta::{META, Node, Placement, State, Views, protocol};
+use crate::meta::{META, Node, Placement, State, Views};
 use crate::model::NodeId;
 use crate::model::cold::ColdSort;
 use crate::peers::PeerProbes;
@@ -86,7 +86,7 @@ impl ClockSynchroniser {
             true => Some(self.clock.machine_ms() - now.as_millis() as i64),
             false => self.probes.of(*node).filter(|probe| now.saturating_sub(probe.at) < MAX_READING_AGE)?.ahead_ms,
         };
-        let timekeepers = timekeepers(&state, self.me);
+        let timekeepers = timekeepers(&state);
         if let Some(bounds) = median_bounds(timekeepers.iter().filter_map(reading).collect(), timekeepers.len()) {
             self.clock.set_offsets(clamp_estimate(self.clock.offsets(), bounds));
         }
@@ -94,11 +94,9 @@ impl ClockSynchroniser {
 }
 
 /// The nodes whose clocks count. They are few, because every node reads their clocks.
-pub(super) fn timekeepers(state: &State, me: NodeId) -> Vec<NodeId> {
+pub(super) fn timekeepers(state: &State) -> Vec<NodeId> {
     let voters = state.groups.get(&META).map(Placement::voting_nodes).unwrap_or_default();
-    // Releases below this protocol level do not report their clocks.
-    let reports_clock = |node: &&Node| node.id == me || protocol::level_of(&node.version) >= protocol::CLOCKS;
-    let mut nodes: Vec<&Node> = state.stateful_nodes().filter(reports_clock).collect();
+    let mut nodes: Vec<&Node> = state.stateful_nodes().collect();
     nodes.cold_sort_by_key(|node| (!voters.contains(&node.id), node.is_lost()));
     nodes.iter().take(META_VOTERS).map(|node| node.id).collect()
 }
@@ -149,7 +147,7 @@ mod tests {
             state.nodes.insert(id, Node { id, version: version.into(), ..Node::default() });
         }
         state.groups.insert(META, Placement::single(crate::raft::ReplicaId(1), NodeId(9)));
-        assert_eq!(timekeepers(&state, NodeId(2)), [9, 1, 3, 4, 5].map(NodeId));
+        assert_eq!(timekeepers(&state), [9, 1, 3, 4, 5].map(NodeId));
     }
 
     #[test]

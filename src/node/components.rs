@@ -204,6 +204,7 @@ impl Components {
             }
         };
         startup::set_peer_identity(&peers, &me);
+        super::old_cluster::keep_out(&peers, &views.current(), me.node());
         let meta = meta::Client { group, views, peers: peers.clone(), clock: Arc::clone(&clock) };
         let service = grpc::PeerService::new(host.clone(), meta.clone());
         let (address, server) = (socket.address.clone(), service.clone().router(&peers));
@@ -213,7 +214,7 @@ impl Components {
             }
         });
         background.spawn_boxed(peers.clone().route_around_cuts(Arc::clone(&clock)));
-        background.spawn_boxed(startup::sync_addresses(peers, meta.views.clone()));
+        background.spawn_boxed(startup::sync_addresses(peers, meta.views.clone(), me.node()));
         let rejection = Arc::clone(&rejection_reason);
         amnesia::watch_replicas(&host, &config.data_dir, &rejection, background);
         let announcer =

@@ -15,7 +15,6 @@ use tonic::Code;
 use super::PermanentFailure;
 use super::identity::NodeIdentity;
 use crate::env::Backoff;
-use crate::meta::admission::STATELESS_JOIN;
 use crate::model::NodeId;
 use crate::peers::{self, Peers};
 use crate::proto::v1::failure::Kind;
@@ -79,7 +78,7 @@ pub(super) async fn announce(
 /// A permanent rejection.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct JoinRejection {
-    /// The responder's cluster id. Earlier releases leave it empty.
+    /// The responder's cluster id, if it has one yet.
     pub cluster: String,
     pub reason: String,
 }
@@ -115,9 +114,6 @@ async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> an
         Ok(Ok(reply)) => reply.into_inner(),
     };
     Ok(match response.failure {
-        Some(failure) if failure.message.contains(STATELESS_JOIN) => {
-            JoinOutcome::Retry("its release admits no node without the role ingest: upgrade all nodes".to_owned())
-        }
         Some(failure) if failure.kind() == Kind::Invalid => {
             JoinOutcome::Rejected(JoinRejection { cluster: response.cluster, reason: failure.message })
         }

@@ -38,14 +38,14 @@ impl Prober {
         let mut in_flight = FuturesUnordered::new();
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
         let mut state = self.views.current();
-        let mut keepers = timekeepers(&state, self.me);
+        let mut keepers = timekeepers(&state);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
                     ticks.reset_after(until_next(PROBE_INTERVAL, &*self.clock));
                     let earlier = std::mem::replace(&mut state, self.views.current());
                     if !Arc::ptr_eq(&earlier, &state) {
-                        keepers = timekeepers(&state, self.me);
+                        keepers = timekeepers(&state);
                     }
                     for node in self.begin_probes(&state, &keepers) {
                         in_flight.push(self.peers.probe_patiently(node, &*self.clock));

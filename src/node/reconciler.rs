@@ -19,7 +19,7 @@ use super::stateless;
 use crate::env::clock::until_next;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, Rng, SystemRng};
 use crate::meta::membership::{self, MembershipStep};
-use crate::meta::{self, Command, Placement, State, placement, protocol};
+use crate::meta::{self, Command, Placement, State, placement};
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::raft::{Group, GroupId, Host, RaftError, ReplicaId};
@@ -199,8 +199,7 @@ impl Reconciler {
             !other.is_some_and(is_unreachable)
         };
         let mut new_replica_id = || ReplicaId(SystemRng.next_u64().max(1));
-        if state.protocol_level() >= protocol::ALERTING
-            && !state.groups.contains_key(&GroupId::ALERTING)
+        if !state.groups.contains_key(&GroupId::ALERTING)
             && let Some(placement) = placement::place_alerting(state, &is_live, &mut new_replica_id)
         {
             match self.meta.propose(Command::CreateAlerting(placement)).await {

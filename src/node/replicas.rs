@@ -167,7 +167,7 @@ impl ReplicaManager {
             _ => return Ok(()),
         };
         let state = Arc::new(RwLock::new(ShardState::new(Head::new(HeadOptions::default(), SystemRng.next_u64()))));
-        let machine = ShardMachine::new(Arc::clone(&state), self.budgets.clone()).with_views(self.meta.views.clone());
+        let machine = ShardMachine::new(Arc::clone(&state), self.budgets.clone());
         let group = self.host.start_group(id, Box::new(machine), bootstrap).await?;
         self.shards.add(Arc::new(Shard::paced(shard, state, group, Arc::clone(&self.pace))));
         Ok(())

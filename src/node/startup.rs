@@ -10,10 +10,10 @@
 //! 1. `identify` reads the identity, or joins a cluster to obtain one.
 //! 2. `start_meta` starts the local meta replica.
 //! 3. A node without an identity runs `bootstrap_cluster` and `persist_identity`.
-//! 4. `wait_until_member` waits for the node to appear in meta's state.
+//! 4. `wait_until_member` waits for the node to appear in meta's state, and for an old cluster to be opened.
 //!
 //! *Invariants:* a joining node's id is on disk before any of its replicas exists. A restarting member needs no other
-//! node for these steps, because its state is in its log.
+//! node for these steps, because its state is in its log, unless its cluster is old (`old_cluster`).
 //!
 //! *Not here:* replicas of shards (`node::replicas`).
 
@@ -33,7 +33,7 @@ use tonic::transport::server::{Router, TcpIncoming};
 use super::announce::REJOIN_HINT;
 use super::bootstrap::{self, JoinList};
 use super::identity::NodeIdentity;
-use super::{PermanentFailure, amnesia, bucket, joining, trust};
+use super::{PermanentFailure, amnesia, bucket, joining, old_cluster, trust};
 use crate::api::http::StartupRouter;
 use crate::block::Scratch;
 use crate::config::Config;
@@ -172,9 +172,6 @@ pub(super) async fn identify(
     request.meta_replica = provisional.meta_replica()?.0;
     request.join.clone_from(&join_list.all);
     request.version = meta::roles::with_roles(first_version(config), provisional.roles(config.role_set));
-    if provisional.is_stateless {
-        request.cluster = meta::admission::STATELESS_JOIN.to_owned();
-    }
     let joined = match join_list.is_first() {
         true => bootstrap::join_or_await_bootstrap(peers, socket, &join_list, &request).await?,
         false => Some(joining::join(peers, &join_list.others, &request).await?),
@@ -328,7 +325,7 @@ pub(super) fn set_peer_identity(peers: &Peers, me: &NodeIdentity) {
     peers.identify(peers::Identity { cluster: me.cluster.clone(), node: me.node() });
 }
 
-/// Waits until this node appears in its local view of meta.
+/// Waits until this node appears in its local view of meta, at a protocol level at which its roles can run.
 pub(super) async fn wait_until_member(
     meta: &meta::Client,
     me: &NodeIdentity,
@@ -338,19 +335,25 @@ pub(super) async fn wait_until_member(
     let mut logged_at = clock.monotonic();
     loop {
         let state = views.current();
-        if state.nodes.contains_key(&me.node()) {
+        let is_member = state.nodes.contains_key(&me.node());
+        if is_member && state.protocol_level() >= protocol::OLDEST {
             return Ok(());
         }
         // Ids are sequential and a node is listed as soon as it has one, so this node was removed.
-        if state.next_node > me.node().0 {
+        if !is_member && state.next_node > me.node().0 {
             let reason =
                 format!("the cluster does not take this node back: node {} was removed. {REJOIN_HINT}", me.node());
             return Err(PermanentFailure(reason).into());
         }
         if clock.monotonic().saturating_sub(logged_at) >= WAIT_LOG_INTERVAL {
             logged_at = clock.monotonic();
-            let hint = "a single node that lost raft/ has no leader: restore it from its bucket (docs/backup.md)";
-            tracing::info!(hint, "waiting for the cluster's state from its leader");
+            if is_member {
+                let hint = "stop all nodes of the old release, and start them with this one";
+                tracing::info!(hint, "waiting for a majority of upgraded nodes");
+            } else {
+                let hint = "a single node that lost raft/ has no leader: restore it from its bucket (docs/backup.md)";
+                tracing::info!(hint, "waiting for the cluster's state from its leader");
+            }
         }
         if let Ok(None) = tokio::time::timeout(WAIT_LOG_INTERVAL, views.changed()).await {
             return Err(anyhow!("meta stopped"));
@@ -361,10 +364,11 @@ pub(super) async fn wait_until_member(
 /// Copies address changes from meta to the peer table. A removed node keeps its address, because it must still learn of
 /// the removal and transfer leadership. Only changes are copied, so an outdated address in meta does not overwrite one
 /// that a node announced directly. Meta's addresses are outdated when all nodes have moved at once.
-pub(super) async fn sync_addresses(peers: Peers, mut views: Views) {
+pub(super) async fn sync_addresses(peers: Peers, mut views: Views, me: NodeId) {
     let (mut known, mut previous) = (BTreeMap::new(), views.current());
     loop {
         let state = views.current();
+        old_cluster::keep_out(&peers, &state, me);
         // Stateless nodes lead nothing, and an autoscaler removes any number of them.
         for node in previous.nodes.values().filter(|node| !state.nodes.contains_key(&node.id) && node.is_stateless()) {
             known.remove(&node.id);

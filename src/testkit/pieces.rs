@@ -148,7 +148,7 @@ impl<'a> RandomScheduler<'a> {
             // With little memory, a side of three series is cut. With much, it is sent, or narrowed if it is larger.
             let (side_bytes, choices) = if self.flip() { (200, [0, 1, 1]) } else { (u64::MAX, [1, 2, 100]) };
             let series = self.ast.nodes.iter().map(|_| choices[self.below(3)]).collect();
-            Sizes { series, side_bytes, has_cuts: self.below(4) > 0, part_factor: 1 }
+            Sizes { series, side_bytes, part_factor: 1 }
         });
         let division = engine.divide(self.ast, times, sizes)?;
         let (cut, stored): (Vec<_>, Vec<_>) = division.chains.values().partition(|chain| chain.cut.is_some());

@@ -15,7 +15,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 
 use super::script::Storage;
-use crate::block::{BlockReader, StoredFile, StoredKind, Version};
+use crate::block::{BlockReader, StoredFile, StoredKind};
 use crate::error::{self, Error};
 use crate::head::{Head, HeadOptions, Verdict};
 use crate::ingest::flush::blocks;
@@ -96,9 +96,7 @@ impl StoredSource {
             let sequence = self.blocks.len() as u64 + 1;
             let name = BlockName::of_flush(EPOCH, SHARD, start, sequence);
             let closed = ClosedWindow { sequence, start, generation };
-            // As in a table whose cluster was upgraded, the versions are mixed.
-            let version = if sequence.is_multiple_of(2) { Version::V1 } else { Version::V2 };
-            let new_blocks = blocks::build_as(version, (series, Default::default()), name, SHARD, EPOCH, closed, 0)
+            let new_blocks = blocks::build((series, Default::default()), name, SHARD, EPOCH, closed, 0)
                 .map_err(|e| e.to_string())?;
             for block in new_blocks {
                 let reader = block_on(open(block)).map_err(|e| e.to_string())?;

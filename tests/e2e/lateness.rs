@@ -1,11 +1,9 @@
 //! Late samples, future samples and series limits in a cluster: all nodes accept and reject the same samples.
 
-use std::time::Duration;
-
 use crate::support::cluster::Cluster;
 use crate::support::http::Api;
+use crate::support::now_ms;
 use crate::support::writer::{Row, encode};
-use crate::support::{now_ms, until};
 
 const DAY: i64 = 86_400_000;
 const SETTINGS: &[(&str, &str)] = &[("shards", "4"), ("limits-max-global-series-per-user", "1000")];
@@ -31,24 +29,10 @@ async fn value(api: &Api, tenant: &str, query: &str) -> String {
     response["data"]["result"][0]["value"][1].as_str().unwrap_or("none").to_owned()
 }
 
-/// Waits until every node reports the protocol level that enables cluster-wide lateness checks.
-async fn wait_for_protocol_level(cluster: &Cluster) {
-    for api in cluster.apis() {
-        until("all nodes to announce their level", Duration::from_secs(30), async || {
-            let (_, text) = api.get("/api/v1/cluster").await.ok()?;
-            let status: serde_json::Value = serde_json::from_str(&text).ok()?;
-            let nodes = status["data"]["nodes"].as_array()?.len();
-            (nodes == 3 && status["data"]["protocolLevel"].as_u64()? >= 2).then_some(())
-        })
-        .await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_enforce_lateness_and_series_limits_identically() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), 3, SETTINGS).await;
-    wait_for_protocol_level(&cluster).await;
     let (apis, now) = (cluster.apis(), now_ms() / 1000 * 1000 - 1000);
 
     // Write a new tenant's history through each node in turn, and read it back.
@@ -96,7 +80,6 @@ async fn all_nodes_treat_recent_samples_identically_without_an_out_of_order_wind
     let dir = tempfile::tempdir().unwrap();
     let settings = [("shards", "4"), ("limits-out-of-order-time-window", "0s")];
     let cluster = Cluster::start(dir.path(), 3, &settings).await;
-    wait_for_protocol_level(&cluster).await;
     let (apis, now) = (cluster.apis(), now_ms() / 1000 * 1000 - 1000);
     for n in 0..apis.len() {
         let (one, other, tenant) = (&apis[n], &apis[(n + 1) % apis.len()], format!("live-{n}"));

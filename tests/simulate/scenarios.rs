@@ -36,7 +36,6 @@ scenarios! {
         without_any_majority_each_node_pages_for_what_it_receives
         a_restart_of_all_nodes_brings_no_burst_no_second_wait_and_no_false_resolution
         a_node_that_starts_alone_pages_from_its_disk
-        alerts_are_refused_until_the_last_upgrade
     }
     compaction_tests {
         concurrent_cleanings_of_tombstones_all_succeed_and_lift_only_their_own_quarantines
@@ -100,7 +99,6 @@ scenarios! {
         the_scrapes_of_the_last_node_outlive_its_power_cut
         a_paused_node_stores_no_late_value
         after_a_restart_of_all_nodes_the_series_are_read_back
-        scraping_waits_for_the_last_upgrade
         removed_targets_and_jobs_go_stale_even_if_their_owner_dies
         removed_targets_go_stale_even_if_their_owner_restarts
         a_broken_source_keeps_its_targets_through_a_rolling_restart

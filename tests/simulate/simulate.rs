@@ -272,12 +272,6 @@ fn a_duplicate_flush_by_a_new_leader_is_detected() {
 
 #[test]
 #[ignore = "make simulations"]
-fn per_shard_lateness_checks_are_detected() {
-    assert_detected("judged-by-shards", 2, &["imports_are_stored_whole", "late_samples_are_judged_alike"]);
-}
-
-#[test]
-#[ignore = "make simulations"]
 fn rule_results_written_before_their_decision_are_detected() {
     assert_detected("written-before-decided", 4, &["only_decided"]);
 }

@@ -23,7 +23,6 @@ use super::replicated::elections::{
 use crate::env::work::spawn;
 use crate::error::{Error, Kind};
 use crate::ingest::limits::ha::{HaElection, HaElections, HaReplica};
-use crate::meta::protocol;
 
 fn key_of(replica: &HaReplica) -> HaClusterKey {
     (replica.tenant.clone(), replica.cluster.clone())
@@ -69,10 +68,6 @@ impl ReplicaElections {
             return Err(Error::new(Kind::Unavailable, "this node is still comparing its clock with the others"));
         }
         self.client.wait_for_replica().await?;
-        if self.client.meta.views.current().protocol_level() < protocol::ELECTIONS {
-            let message = "some nodes run a release without the HA tracker: upgrade them";
-            return Err(Error::new(Kind::Unavailable, message));
-        }
         let now_ms = self.client.meta.clock.now_ms();
         if self.head_starts.lock().delays(&command.replica, &self.client.state.read().elected, now_ms) {
             let message = "the replica that is elected under other selectors goes first: retry";
@@ -101,17 +96,8 @@ impl ReplicaElections {
     }
 
     fn command(&self, replica: HaReplica, newest_ms: i64, max_clusters: u64) -> ObserveReplica {
-        let now_ms = self.client.meta.clock.now_ms();
-        let seen_ms = self.seen_ms(newest_ms, now_ms);
-        ObserveReplica { replica, seen_ms, arrived_ms: self.goes_by_samples().then_some(now_ms), max_clusters }
-    }
-
-    fn seen_ms(&self, newest_ms: i64, now_ms: i64) -> i64 {
-        if self.goes_by_samples() { newest_ms } else { now_ms }
-    }
-
-    fn goes_by_samples(&self) -> bool {
-        self.client.meta.views.current().protocol_level() >= protocol::ELECTIONS_BY_SAMPLE_TIME
+        let arrived_ms = Some(self.client.meta.clock.now_ms());
+        ObserveReplica { replica, seen_ms: newest_ms, arrived_ms, max_clusters }
     }
 
     /// Returns the elected replica of the sender's cluster, and exports it as a metric.
@@ -139,7 +125,7 @@ impl HaElections for ReplicaElections {
     fn status(&self, replica: &HaReplica, newest_ms: i64) -> Option<bool> {
         let (current, now) = (self.track(replica)?, self.client.meta.clock.now_ms());
         let is_elected = current.replica == replica.name;
-        (is_elected || !is_overtaken(&current, self.seen_ms(newest_ms, now), now)).then_some(is_elected)
+        (is_elected || !is_overtaken(&current, newest_ms, now)).then_some(is_elected)
     }
 
     fn is_elected(&self, replica: HaReplica, newest_ms: i64, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>> {
@@ -153,9 +139,8 @@ impl HaElections for ReplicaElections {
 
     fn renew(&self, replica: &HaReplica, newest_ms: i64, max_clusters: u64) {
         let (key, now) = (key_of(replica), self.client.meta.clock.now_ms());
-        let seen_ms = self.seen_ms(newest_ms, now);
         let is_due = self.client.state.read().elected.get(&key).is_some_and(|current| {
-            let has_advanced = seen_ms.saturating_sub(current.seen_ms) >= REFRESH_INTERVAL_MS;
+            let has_advanced = newest_ms.saturating_sub(current.seen_ms) >= REFRESH_INTERVAL_MS;
             let is_old = differ_by_at_least(now, current.arrived_ms(), REFRESH_INTERVAL_MS);
             current.replica == replica.name && (has_advanced || is_old)
         });
@@ -185,7 +170,7 @@ impl HaElections for ReplicaElections {
         let elected = state.elected.get(&key_of(replica))?;
         let predecessor_until_ms = elected.predecessor_until_ms?;
         // The predecessor may have been slow. All that the elected replica sent before it won was dropped.
-        let handover_ms = self.goes_by_samples().then_some(elected.since_ms - 1);
+        let handover_ms = Some(elected.since_ms - 1);
         handover_ms.max((elected.replica == replica.name).then_some(predecessor_until_ms))
     }
 }

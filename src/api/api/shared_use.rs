@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::query_lists::{Answer, Question, USES_PER_PAGE};
 use crate::env::StateFile;
-use crate::meta::{self, protocol};
+use crate::meta::{self};
 use crate::model::NodeId;
 use crate::query::Queries;
 use crate::query::stats::metric_use::{Changes, MetricUse};
@@ -60,10 +60,6 @@ impl SharedUse {
                 self.save().await;
             }
             tokio::time::sleep(INTERVAL).await;
-            // Nodes of earlier releases keep their reads to themselves.
-            if self.meta.views.current().protocol_level() < protocol::OUTBOX {
-                self.record.record_gap(self.meta.clock.now_ms());
-            }
         }
     }
 

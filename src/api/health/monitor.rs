@@ -20,7 +20,7 @@ use super::cluster::Survey;
 use super::local::{LocalChecks, ROUND, Sources, hung_disk};
 use super::metrics::Metrics;
 use crate::env::work::run_blocking;
-use crate::meta::{self, Node, protocol};
+use crate::meta::{self, Node};
 use crate::model::NodeId;
 use crate::model::cold::{ColdSort, CollectTree};
 use crate::problems::kinds::Kind;
@@ -81,8 +81,8 @@ impl Monitor {
     }
 
     async fn verdict_of_leader(&self) -> Option<HealthVerdict> {
-        let ((_, leader), state) = (self.meta.group.leader()?, self.meta.views.current());
-        if leader == self.me || !reports_health(state.nodes.get(&leader)?) {
+        let (_, leader) = self.meta.group.leader()?;
+        if leader == self.me {
             return None;
         }
         let limit = self.meta.peers.timing().reply_deadline(leader, REQUEST_TIMEOUT);
@@ -109,9 +109,7 @@ impl Monitor {
         }
         let limit = peers.timing().reply_deadline(node.id, REQUEST_TIMEOUT);
         let report = async {
-            if reports_health(node)
-                && let Ok(report) = peers.health_report(node.id, limit).await
-            {
+            if let Ok(report) = peers.health_report(node.id, limit).await {
                 return Some(report);
             }
             peers.is_reachable(node.id, REQUEST_TIMEOUT).await.then(HealthReport::default)
@@ -149,8 +147,4 @@ fn rounds() -> Interval {
     let mut rounds = tokio::time::interval(ROUND);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     rounds
-}
-
-fn reports_health(node: &Node) -> bool {
-    protocol::level_of(&node.version) >= protocol::HEALTH_REPORTS
 }

@@ -18,7 +18,6 @@ use super::client::Client;
 use super::cluster::{Node, NodeStatus, Placement, shard_of_group};
 use super::command::Command;
 use super::placement::{self, copies};
-use super::protocol;
 use super::reply::{MetaReply, Refusal};
 use super::shard_map::Widths;
 use super::state::State;
@@ -256,8 +255,8 @@ impl ClusterAdmin<'_> {
 
     /// Has the nodes save what they and the archive hold of `groups`. The cluster replays it afterwards.
     async fn save_remains(&self, groups: &BTreeSet<GroupId>) -> Result<(), Error> {
-        let (peers, level) = (&self.meta.peers, self.meta.views.current().protocol_level());
-        if groups.is_empty() || level < protocol::RECOVERY || !peers.serves_recovery() {
+        let peers = &self.meta.peers;
+        if groups.is_empty() || !peers.serves_recovery() {
             return Ok(());
         }
         for (at, node) in self.meta.reachable_nodes().await.into_iter().enumerate() {

@@ -25,10 +25,6 @@ use crate::raft::ReplicaId;
 /// Timeout for checking that a node is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a new stateless node sends in place of a cluster id. Earlier releases would give it replicas and votes, and
-/// this makes them refuse it.
-pub const STATELESS_JOIN: &str = "any-with-stateless-nodes";
-
 /// Checks that a new node and the cluster can reach and understand each other, because the cluster relies on it once it
 /// is admitted.
 #[metrolith_macros::boxed]
@@ -74,7 +70,7 @@ fn check_stateless(state: &State, name: &str) -> Result<(), Error> {
             format!("the cluster has a node {name:?} with the role ingest: choose another node_name, or remove it");
         return Err(Error::new(Kind::Invalid, text));
     }
-    state.require_level(protocol::STATELESS_NODES)
+    Ok(())
 }
 
 /// Removes the dead stateless nodes that have the new node's name or address.
@@ -156,16 +152,15 @@ mod tests {
     }
 
     #[test]
-    fn a_stateless_node_waits_for_the_upgrade_and_replaces_no_stateful_node() {
-        let refusal = |version: &str, name: &str| {
-            let member = Node { name: "a".into(), version: version.into(), ..Node::default() };
+    fn a_stateless_node_replaces_no_stateful_node() {
+        let refusal = |name: &str| {
+            let member = Node { name: "a".into(), ..Node::default() };
             assert!(!is_predecessor(&member, &JoinRequest { name: name.into(), ..JoinRequest::default() }));
             let state = State { nodes: [(NodeId(1), member)].into(), ..State::default() };
             check_stateless(&state, name).err().map(|e| e.kind)
         };
-        assert_eq!(refusal("0.1.0+level.10", "b"), Some(Kind::Unavailable));
-        assert_eq!(refusal("0.1.0+level.11", "a"), Some(Kind::Invalid));
-        assert_eq!(refusal("0.1.0+level.11", "b"), None);
+        assert_eq!(refusal("a"), Some(Kind::Invalid));
+        assert_eq!(refusal("b"), None);
     }
 
     #[test]

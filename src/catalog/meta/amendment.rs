@@ -23,7 +23,7 @@ use super::command::{VERSION, decode_epoch, decode_init, encode_epoch, encode_in
 use super::editor::to_error;
 use super::shard_map::Widths;
 use super::split::Split;
-use super::{Client, Command, Init, MetaReply, Placement, State, Table, protocol};
+use super::{Client, Command, Init, MetaReply, Placement, State, Table};
 use crate::error::Error;
 use crate::model::cold::CollectTree;
 use crate::model::{Epoch, TenantId};
@@ -143,7 +143,6 @@ impl Amendment {
 
     #[metrolith_macros::boxed]
     pub async fn propose(&self, meta: &Client) -> Result<(), Error> {
-        meta.views.current().require_level(protocol::RECOVERY)?;
         meta.propose_entry(self.encode()).await.map(drop).map_err(to_error)
     }
 }

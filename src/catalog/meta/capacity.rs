@@ -2,7 +2,7 @@
 //!
 //! A node announces its `head.max_memory_bytes` in MiB in its version string, as in `0.1.0+level.12.heads.2048`.
 //!
-//! *Invariants:* all nodes compute the same number. It is 0 while a node of an earlier release is left.
+//! *Invariants:* all nodes compute the same number. It is 0 while a node has announced no budget.
 
 use super::cluster::{Node, NodeStatus};
 use super::protocol;

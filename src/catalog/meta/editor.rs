@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use super::client::Client;
 use super::command::{Command, Commit};
-use super::protocol;
 use super::reply::{MetaReply, Refusal};
 use super::state::State;
 use super::upgrade::schema_for;
@@ -86,14 +85,12 @@ impl TableEditor {
         checkpoint::write(&self.bucket, &empty).await.map_err(to_error)
     }
 
-    /// Like [`Self::read`], but creates a missing table. Fails while a node does not support conditional commits.
+    /// Like [`Self::read`], but creates a missing table.
     #[metrolith_macros::boxed]
     pub async fn read_or_create(&self, tenant: &TenantId) -> Result<TableView, Error> {
         for _ in 0..MAX_ATTEMPTS {
             let view = self.read(tenant).await?;
             let state = self.meta.views.current();
-            // Conditional commits came with the same protocol level as deletes.
-            state.require_level(protocol::DELETES)?;
             if let Some(view) = view {
                 return Ok(view);
             }

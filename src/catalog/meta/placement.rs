@@ -24,7 +24,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::cluster::{META, Node, NodeStatus, Placement, shard_group};
-use super::protocol;
 use super::state::State;
 use crate::model::cold::{ColdSort, CollectTree};
 use crate::model::{Epoch, NodeId, ShardId};
@@ -213,9 +212,8 @@ impl<'a> PlacementPlan<'a> {
         while !self.has_max_changes() {
             let share = self.share();
             let least = self.usable.keys().map(|node| self.load(*node)).min().unwrap_or_default();
-            let limit = if self.state.protocol_level() >= protocol::EVEN_LOAD { least + 1 } else { share };
             let mut overloaded: Vec<NodeId> =
-                self.usable.keys().copied().filter(|node| self.load(*node) > limit).collect();
+                self.usable.keys().copied().filter(|node| self.load(*node) > least + 1).collect();
             overloaded.cold_sort_by_key(|node| Reverse(self.load(*node)));
             let Some((group, from, to)) = overloaded.into_iter().find_map(|node| self.find_replica_move(node, share))
             else {
@@ -260,7 +258,7 @@ impl<'a> PlacementPlan<'a> {
     fn choose_among_all(&self, group: GroupId, current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let outlives_any_zone = |nodes: &BTreeSet<NodeId>| self.zones(nodes).values().all(|n| 2 * n < nodes.len());
         let most = self.choose(group, current, META_VOTERS, false);
-        if outlives_any_zone(&most) || self.state.protocol_level() < protocol::ZONE_SAFE_VOTERS {
+        if outlives_any_zone(&most) {
             return most;
         }
         let fewer = self.choose(group, current, self.replication.min(META_VOTERS), false);

@@ -2,7 +2,7 @@
 //!
 //! A release that adds something other nodes have to understand raises [`CURRENT`] and names the feature here. The
 //! feature is used once [`State::protocol_level`](super::State::protocol_level) has reached its level, that is, once no
-//! node of an earlier release is left.
+//! node of the previous release is left. The next release deletes that gate.
 //!
 //! A node announces its level in its version string, as in `0.1.0+level.1`. Nodes that predate levels store and forward
 //! that string unchanged, so all meta replicas stay identical; they would drop a separate field.
@@ -16,171 +16,25 @@
 //!
 //! *Not here:* computing the cluster's level from its nodes (`state`).
 
-use crate::block::Version;
-
 /// The level of this build.
 pub const CURRENT: u32 = 15;
 
-/// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
-pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
+/// The level of the previous release. No role runs in a cluster below it (`node::old_cluster`).
+pub const OLDEST: u32 = 14;
 
-/// Nodes report their clocks to each other.
-pub const CLOCKS: u32 = 2;
+// These three decide how the stored entries of the alerting group are applied, and so stay for good.
 
-/// The node that receives a write checks how late its samples are, and writes history directly to the table.
-pub const LATENESS: u32 = 2;
-
-/// The alerting group may exist. Older nodes treat every group except meta as a shard.
-pub const ALERTING: u32 = 3;
-
-/// A rule group that is created or updated may take over alerts from other rule groups.
-pub const ADOPTED_ALERTS: u32 = 4;
-
-/// A decision that is too large for one entry may be split into several.
-pub const DECISIONS_IN_PARTS: u32 = 5;
-
-/// Samples expire based on the time recorded in meta, and nodes report their retention settings to each other.
-pub const RETENTION: u32 = 6;
-
-/// The alerting group elects the active replica of each HA pair.
-pub const ELECTIONS: u32 = 6;
-
-/// The bucket may be moved.
-pub const MOVED_BUCKET: u32 = 6;
-
-/// Running nodes follow a bucket that moves out of a data directory.
-pub const BUCKET_APART: u32 = 15;
-
-/// Tables may hold deletes, shards apply them, and commits may be conditional.
-pub(crate) const DELETES: u32 = 7;
-
-/// Tables may hold rollups. Older nodes would not keep them in step with the raw blocks.
-pub const ROLLUPS: u32 = 7;
-
-/// A commit may be split into pieces.
-pub const COMMIT_PIECES: u32 = 7;
-
-/// Meta may forget the transactions of retired epochs.
-pub const FORGOTTEN_FLUSHES: u32 = 8;
-
-/// Nodes read data files from each other's caches.
-pub const SHARED_CACHE: u32 = 8;
-
-/// Meta may hold limits of tenants.
-pub(crate) const API_LIMITS: u32 = 9;
-
-/// Nodes report their settings to each other.
-pub const SETTINGS_REPORTS: u32 = 9;
-
-/// Nodes report their health to each other.
-pub const HEALTH_REPORTS: u32 = 11;
-
-/// Nodes announce their scrape jobs, and ask each other about targets.
-pub const SCRAPING: u32 = 11;
-
-/// Snapshots and parts of heads may hold columnar chunks.
-pub const COLUMNAR_CHUNKS: u32 = 10;
-
-/// The event logs of rule groups name the alerts of each notification.
-pub const NAMED_DELIVERIES: u32 = 11;
-
-/// The alerting group may hold the pushed metrics of batch jobs.
-pub const PUSHED_GROUPS: u32 = 11;
+/// The alerting group records the level, and may have commands from number 13.
+pub const ALERTING_SECTIONS: u32 = 11;
 
 /// The alerting group may hold the Alertmanager's state.
 pub const ALERTMANAGER: u32 = 11;
 
-/// Nodes may be stateless. Older nodes would place replicas and votes on them.
-pub(crate) const STATELESS_NODES: u32 = 11;
-
-/// Replicas move whenever two loads differ by two. This waits for the level so that an upgrade moves no replica while
-/// nodes restart.
-pub(crate) const EVEN_LOAD: u32 = 11;
-
-/// Meta and the alerting group have fewer voters where that lets them outlive a zone.
-pub(crate) const ZONE_SAFE_VOTERS: u32 = 13;
-
-/// Tables may hold blocks of version 2. Older nodes would take them for corrupt.
-pub const BLOCK_VERSION_2: u32 = 11;
-
-/// Rollups may be imported, and so lie within other rollups of the same series.
-pub const IMPORTED_ROLLUPS: u32 = 11;
-
-/// Snapshots of heads may list their recently retired series.
-pub const RETIRED_SERIES: u32 = 11;
-
-/// Shards may add up delta points, and their snapshots may hold the totals.
-pub const DELTAS: u32 = 11;
-
-/// Several compaction jobs may run on one table. The sweep of an older node would delete the files of a running job.
-pub const SHARED_JOBS: u32 = 11;
-
-/// Blocks of history and imports rank by their table version, not by the time of their writer.
-pub const RANK_BY_VERSION: u32 = 11;
-
-/// Shards may be told to keep series and windows for their unflushed exemplars.
-pub const CARRIED_EXEMPLARS: u32 = 11;
-
-/// The alerting group records the level, and may have commands from number 13 and snapshots with sections.
-pub const ALERTING_SECTIONS: u32 = 11;
-
-/// Snapshots of heads may have a symbol table.
-pub const SNAPSHOT_SYMBOLS: u32 = 12;
-
-/// The bucket may hold an archive, commits may be undone, and meta knows amendments.
-pub const RECOVERY: u32 = 12;
-
 /// The alerting group follows a clock that is set back, and knows which alerts have lapsed.
 pub const CLOCK_STEPS: u32 = 12;
 
-/// Nodes announce what they cannot reach, and report the jobs of senders.
-pub const REACH: u32 = 12;
-
-/// The state of a rule says whether its result is an estimate.
-pub const ESTIMATED_RULES: u32 = 13;
-
-/// The claim of a notification lists the alerts that are new to its receiver.
-pub const UNCONFIRMED_ALERTS: u32 = 13;
-
-/// The rules of a step need not be consecutive.
-pub const LAYERED_STEPS: u32 = 13;
-
-/// Sections of deltas may have a time, and totals then remember all their points.
-pub const TIMED_DELTAS: u32 = 12;
-/// Shards may queue samples for remote write.
-pub const OUTBOX: u32 = 12;
-
-/// The alerting group chooses the external labels of remote write.
-pub const SHARED_LABELS: u32 = 13;
-
-/// Metadata is logged with its time, expires, is removed by deletes, and moves to the next epoch.
-pub const TIMED_METADATA: u32 = 13;
-
-/// Shards keep what a delete removes, until they have saved it for an undo.
-pub const TRASH: u32 = 13;
-
-/// A position in an outbox may have a key of several parts, and then follows the edits of its entry.
-pub const POSITION_KEYS: u32 = 13;
-
-/// The archive has the number of firing alerts, and counts what a recovery has lost.
-pub const COUNTED_LOSSES: u32 = 13;
-
-/// Senders are reported with their names, series and backlogs, and an alert may name a silent one.
-pub const NAMED_SENDERS: u32 = 14;
-
-/// HA pairs are elected by the times of their samples.
-pub const ELECTIONS_BY_SAMPLE_TIME: u32 = 14;
-
-/// Scrapes and rule results may wait in the data directory.
-pub const DISK_QUEUE: u32 = 14;
-/// From this level, `or`, `fill` and `histogram_quantile` of a large query are evaluated in parts.
-pub const CUT_OPERATORS: u32 = 14;
-/// History may go through the shards' logs, and one flush may hold many windows.
-pub const LOGGED_HISTORY: u32 = 14;
-/// An Alertmanager configuration may have the kinds of receivers that follow WeChat's.
-pub const MORE_RECEIVERS: u32 = 14;
-/// Relabelling moves series to the tenant in `__meta_tenant_id`.
-pub const MOVED_SERIES: u32 = 14;
+/// Running nodes follow a bucket that moves out of a data directory.
+pub const BUCKET_APART: u32 = 15;
 
 /// Meta may hold the restrictions of the web configuration.
 pub const RESTRICTIONS: u32 = 15;
@@ -208,11 +62,6 @@ pub const SPREADS: u32 = 15;
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.
 const REACHED: &str = "reached";
-
-/// The version of the blocks that a cluster at `level` writes.
-pub fn block_version(level: u32) -> Version {
-    if level >= BLOCK_VERSION_2 { Version::V2 } else { Version::V1 }
-}
 
 /// The version that this node announces: the package version plus the protocol level.
 pub fn announced_version() -> String {

@@ -18,9 +18,8 @@
 //! - *emptied shard*: a shard of an old epoch that no longer holds samples.
 //! - `?` marks an optional field.
 //!
-//! *Invariants:* every version stays readable. The encoder writes the lowest version from 3 upwards that can hold the
-//! state. The state gets a recorded time (v4), spread tenants (v5), limits (v6), widths (v7) or the fields of v8 only
-//! once every node supports them, so every node can read the snapshot. A corrupt snapshot is rejected entirely.
+//! *Invariants:* every version stays readable. The encoder writes v7, unless the state has the fields of v8. It gets those
+//! only once every node supports them, so every node can read the snapshot. A corrupt snapshot is rejected entirely.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
 
@@ -39,7 +38,6 @@ use crate::model::{Epoch, NodeId};
 use crate::raft::GroupId;
 
 const MAGIC: &[u8; 4] = b"MTLM";
-/// The version without a recorded time, which older nodes can read.
 const VERSION_WITHOUT_TIME: u64 = 3;
 const VERSION_WITH_TIME: u64 = 4;
 const VERSION_WITH_SPREAD: u64 = 5;
@@ -49,16 +47,8 @@ const VERSION_WITH_RESTRICTIONS: u64 = 8;
 
 pub(super) fn encode(state: &State) -> Vec<u8> {
     let mut w = FieldWriter(MAGIC.to_vec());
-    let version = match (state.spread.is_empty(), state.time) {
-        _ if !state.restrictions.is_empty() || state.first_epoch_by_key.is_some() || !state.splits.is_empty() => {
-            VERSION_WITH_RESTRICTIONS
-        }
-        _ if !state.widths.is_empty() => VERSION_WITH_WIDTHS,
-        _ if !state.limits.is_empty() => VERSION_WITH_LIMITS,
-        (false, _) => VERSION_WITH_SPREAD,
-        (true, Some(_)) => VERSION_WITH_TIME,
-        (true, None) => VERSION_WITHOUT_TIME,
-    };
+    let needs_v8 = !state.restrictions.is_empty() || state.first_epoch_by_key.is_some() || !state.splits.is_empty();
+    let version = if needs_v8 { VERSION_WITH_RESTRICTIONS } else { VERSION_WITH_WIDTHS };
     w.number(version).number(state.applied);
     w.bytes(state.cluster.as_ref().map_or(&[][..], |id| id.0.as_bytes()));
     w.text(&state.bucket).number(u64::from(state.replication)).number(state.next_node);
@@ -87,8 +77,8 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     for (node, renewal) in &state.renewals {
         w.number(node.0).number(*renewal);
     }
-    encode_time_and_spread(&mut w, state, version);
-    encode_limits_and_widths(&mut w, state, version);
+    encode_time_and_spread(&mut w, state);
+    encode_limits_and_widths(&mut w, state);
     if version >= VERSION_WITH_RESTRICTIONS {
         w.bytes(&state.restrictions);
         encode_splits(&mut w, state);
@@ -114,33 +104,25 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     w.0
 }
 
-fn encode_time_and_spread(w: &mut FieldWriter, state: &State, version: u64) {
-    if version >= VERSION_WITH_SPREAD {
-        w.number(u64::from(state.time.is_some()));
-    }
+fn encode_time_and_spread(w: &mut FieldWriter, state: &State) {
+    w.number(u64::from(state.time.is_some()));
     if let Some(RecordedTime { last_ms, jumped_ms }) = state.time {
         w.signed(last_ms).number(u64::from(jumped_ms.is_some())).signed(jumped_ms.unwrap_or_default());
     }
-    if version >= VERSION_WITH_SPREAD {
-        w.number(state.spread.len() as u64);
-        for (epoch, tenants) in &state.spread {
-            w.number(epoch.0).tenants(tenants);
-        }
+    w.number(state.spread.len() as u64);
+    for (epoch, tenants) in &state.spread {
+        w.number(epoch.0).tenants(tenants);
     }
 }
 
-fn encode_limits_and_widths(w: &mut FieldWriter, state: &State, version: u64) {
-    if version >= VERSION_WITH_LIMITS {
-        w.number(state.limits.len() as u64);
-        for (tenant, values) in state.limits.iter() {
-            w.text(tenant.as_str()).limits(values);
-        }
+fn encode_limits_and_widths(w: &mut FieldWriter, state: &State) {
+    w.number(state.limits.len() as u64);
+    for (tenant, values) in state.limits.iter() {
+        w.text(tenant.as_str()).limits(values);
     }
-    if version >= VERSION_WITH_WIDTHS {
-        w.number(state.widths.len() as u64);
-        for (epoch, widths) in &state.widths {
-            w.number(epoch.0).widths(widths);
-        }
+    w.number(state.widths.len() as u64);
+    for (epoch, widths) in &state.widths {
+        w.number(epoch.0).widths(widths);
     }
 }
 

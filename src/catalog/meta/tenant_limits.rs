@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::{Client, Command, MetaReply, State, Views, protocol};
+use super::{Client, Command, MetaReply, State, Views};
 use crate::config::{LimitValues, LiveConfig};
 use crate::error::{Error, HasKind, Kind};
 use crate::model::TenantId;
@@ -29,7 +29,6 @@ pub async fn set(meta: &Client, config: &LiveConfig, tenant: TenantId, values: L
 }
 
 fn check(state: &State, tenant: &TenantId, values: &LimitValues) -> Result<(), Error> {
-    state.require_level(protocol::API_LIMITS)?;
     if state.limits.len() >= MAX_TENANTS && !values.is_empty() && !state.limits.contains_key(tenant) {
         let message = format!("{MAX_TENANTS} tenants have limits from the API: remove some, or use overrides");
         return Err(Error::new(Kind::Limited, message));
@@ -53,30 +52,13 @@ pub async fn follow(mut views: Views, config: LiveConfig) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::Node;
-    use crate::model::NodeId;
-
-    fn cluster(versions: &[&str]) -> State {
-        let node = |(n, version): (u64, &&str)| {
-            (NodeId(n), Node { name: format!("n{n}"), version: (*version).to_owned(), ..Node::default() })
-        };
-        State { nodes: (1..).zip(versions).map(node).collect(), ..State::default() }
-    }
-
-    #[test]
-    fn limits_wait_for_the_upgrade_of_all_nodes() {
-        let (current, tenant) = (protocol::announced_version(), TenantId::anonymous());
-        let error = check(&cluster(&[&current, "0.1.0+level.8", "0.1.0"]), &tenant, &LimitValues::new()).unwrap_err();
-        assert!(error.kind == Kind::Unavailable && error.message.ends_with("upgrade n2, n3"), "{error}");
-        assert!(check(&cluster(&[&current, &current]), &tenant, &LimitValues::new()).is_ok());
-    }
 
     #[test]
     fn only_a_further_tenant_is_rejected_at_the_maximum() {
         let values = Arc::new(LimitValues::from([("request_rate".to_owned(), "1".to_owned())]));
         let tenant = |n: usize| TenantId::new(&n.to_string()).unwrap();
         let limits = Arc::new((0..MAX_TENANTS).map(|n| (tenant(n), Arc::clone(&values))).collect());
-        let state = State { limits, ..cluster(&[&protocol::announced_version()]) };
+        let state = State { limits, ..State::default() };
         assert_eq!(check(&state, &tenant(MAX_TENANTS), &values).unwrap_err().kind, Kind::Limited);
         assert!(check(&state, &tenant(0), &values).is_ok());
     }

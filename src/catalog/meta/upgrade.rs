@@ -22,24 +22,14 @@ const APP: &str = "schema";
 /// Maximum number of tables upgraded by one commit.
 const TABLES_PER_COMMIT: usize = 100;
 
-/// The last schema before blocks of version 2.
-const SCHEMA_OF_BLOCK_VERSION_1: u32 = 3;
 const SCHEMA_WITHOUT_SPREADS: u32 = 4;
 
-/// The schema to commit with: the columns of `newest`, under the newest version that all nodes know. Version 1 has no
-/// table rules.
+/// The schema to commit with: the columns of `newest`, under the newest version that all nodes know.
 pub fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
-    let level = state.protocol_level();
-    if level >= protocol::SPREADS {
+    if state.protocol_level() >= protocol::SPREADS {
         return newest.clone();
     }
-    if level >= protocol::BLOCK_VERSION_2 {
-        return TableSchema { version: newest.version.min(SCHEMA_WITHOUT_SPREADS), ..newest.clone() };
-    }
-    if level >= protocol::TABLE_WRITER_FEATURE {
-        return TableSchema { version: newest.version.min(SCHEMA_OF_BLOCK_VERSION_1), ..newest.clone() };
-    }
-    TableSchema { version: 1, json: newest.json.clone(), rules: None }
+    TableSchema { version: newest.version.min(SCHEMA_WITHOUT_SPREADS), ..newest.clone() }
 }
 
 /// Builds a commit that upgrades the next outdated tables to `schema`, if there are any. Skips tables with versions
@@ -129,15 +119,10 @@ mod tests {
     #[test]
     fn tables_are_upgraded_only_once_every_node_supports_the_schema() {
         let mut state = cluster(0);
-        assert_eq!(schema_for(&state, &schema(2)), schema(1));
-        let node = state.nodes.get_mut(&NodeId(1)).unwrap();
-        node.version = protocol::announced_version();
-        assert_eq!(schema_for(&state, &schema(2)), schema(2));
-        assert_eq!(schema_for(&state, &schema(4)), schema(4));
-        state.nodes.insert(NodeId(2), Node { id: NodeId(2), version: "0.1.0+level.10".into(), ..Node::default() });
-        assert_eq!(schema_for(&state, &schema(4)), schema(3));
-        state.nodes.insert(NodeId(2), Node { id: NodeId(2), version: "0.1.0".into(), ..Node::default() });
-        assert_eq!(schema_for(&state, &schema(2)), schema(1));
+        state.nodes.get_mut(&NodeId(1)).unwrap().version = protocol::announced_version();
+        assert_eq!(schema_for(&state, &schema(5)), schema(5));
+        state.nodes.insert(NodeId(2), Node { id: NodeId(2), version: "0.3.0+level.14".into(), ..Node::default() });
+        assert_eq!(schema_for(&state, &schema(5)), schema(4));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use prost::Message;
-use reqwest::{Method, StatusCode};
+use reqwest::Method;
 use tokio::runtime::Runtime;
 
 use super::location::Backup;
@@ -19,7 +19,7 @@ use super::purpose::{Purpose, TenantCopy};
 use crate::cli::columns::printable;
 use crate::cli::import::backup::TableImport;
 use crate::cli::import::data_dir::restore_settings_at;
-use crate::cli::server::{Refusal, RetryingClient, ServerArgs};
+use crate::cli::server::{RetryingClient, ServerArgs};
 use crate::cli::table::print;
 use crate::cli::units;
 use crate::env::work::WaitFor;
@@ -61,16 +61,8 @@ pub(super) fn restore(
     let client = &RetryingClient::new(&server, runtime)?;
     let blocks = table.as_ref().map(TableSnapshot::blocks).unwrap_or_default();
     let plan = ask_for_plan(client, tenant, blocks)?;
-    let (compares, plan) = (plan.is_some(), plan.unwrap_or_default());
-    let lacks_settings = if compares {
-        print_plan(tenant, blocks, &plan)?;
-        print_settings(client, tenant, &backup.settings, options)?
-    } else {
-        ensure!(tenant.as_str() == name, "--as needs a node of this release at --url");
-        let effect = "it adds whole blocks, which count towards retention_size, and lists no settings";
-        eprintln!("warning: the node is of an earlier release: {effect}");
-        true
-    };
+    print_plan(tenant, blocks, &plan)?;
+    let lacks_settings = print_settings(client, tenant, &backup.settings, options)?;
     let target = plan.target.clone().unwrap_or_else(|| RestoreTarget {
         cluster: backup.manifest.cluster.clone(),
         obstacle: Some("the node at --url is of an earlier release".to_owned()),
@@ -100,7 +92,7 @@ pub(super) fn restore(
     if is_silent {
         silence(client, tenant)?;
     }
-    let import = TableImport { runtime, client, bucket: &backup.bucket, tenant, compares };
+    let import = TableImport { runtime, client, bucket: &backup.bucket, tenant };
     apply(&import, table.as_ref(), &plan, &backup.settings)
 }
 
@@ -112,7 +104,7 @@ fn silence(client: &RetryingClient<'_>, tenant: &TenantId) -> anyhow::Result<()>
     let drill = TenantSettings { drill: true, ..TenantSettings::default() };
     let settings = Settings { tenants: [(tenant.to_string(), drill)].into() };
     restore_settings_at(client, &format!("admin/archive/settings/{tenant}"), &settings)?;
-    let target = ask_for_plan(client, tenant, &[])?.and_then(|plan| plan.target);
+    let target = ask_for_plan(client, tenant, &[])?.target;
     ensure!(
         target.is_some_and(|target| target.is_drill),
         "tenant {tenant} has come into use meanwhile, so nothing was restored: choose another name"
@@ -126,7 +118,7 @@ fn apply(
     plan: &RefillPlan,
     settings: &Settings,
 ) -> anyhow::Result<()> {
-    let &TableImport { client, tenant, compares, .. } = import;
+    let &TableImport { client, tenant, .. } = import;
     let mut losses = Vec::new();
     if let Some(table) = table {
         if plan.has_blocks {
@@ -138,33 +130,23 @@ fn apply(
         }
         losses = import.run(table, &plan.present)?;
     }
-    let path = if compares { format!("admin/archive/settings/{tenant}") } else { "admin/archive/settings".to_owned() };
+    let path = format!("admin/archive/settings/{tenant}");
     losses.extend(restore_settings_at(client, &path, settings)?);
     if plan.has_deletes {
         print("the samples are restored as far as the backup has them; rewriting the blocks of pending deletes\n")?;
         client.send(Method::POST, "admin/tsdb/clean_tombstones", Bytes::new())?;
     }
-    if let Some(warning) = ask_for_plan(client, tenant, &[])?.and_then(|plan| plan.warning) {
+    if let Some(warning) = ask_for_plan(client, tenant, &[])?.warning {
         print(&format!("{}\n", printable(&warning)))?;
     }
     ensure!(losses.is_empty(), "{}", losses.join("; "));
     Ok(())
 }
 
-/// Returns `None` if the node is of an earlier release.
-fn ask_for_plan(
-    client: &RetryingClient<'_>,
-    tenant: &TenantId,
-    blocks: &[Arc<Block>],
-) -> anyhow::Result<Option<RefillPlan>> {
+fn ask_for_plan(client: &RetryingClient<'_>, tenant: &TenantId, blocks: &[Arc<Block>]) -> anyhow::Result<RefillPlan> {
     let offer = |b: &Arc<Block>| OfferedBlock { name: b.name.to_string(), max_ts: b.tags.range.end, bytes: b.bytes() };
     let body = serde_json::to_vec(&Vec::from_iter(blocks.iter().map(offer)))?;
-    match client.data_for(Method::POST, &format!("admin/tables/{tenant}/missing"), body.into()) {
-        Err(e) if e.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == StatusCode::NOT_FOUND) => {
-            Ok(None)
-        }
-        plan => plan.map(Some),
-    }
+    client.data_for(Method::POST, &format!("admin/tables/{tenant}/missing"), body.into())
 }
 
 fn print_plan(tenant: &TenantId, blocks: &[Arc<Block>], plan: &RefillPlan) -> anyhow::Result<()> {

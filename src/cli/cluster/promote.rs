@@ -58,7 +58,7 @@ async fn promote_cluster(client: &ClusterClient, applies: bool) -> anyhow::Resul
 }
 
 async fn promote_tenant(client: &ClusterClient, tenant: &str, applies: bool) -> anyhow::Result<()> {
-    // The plan goes first, because a node of an earlier release ignores the tenant, and would promote its cluster.
+    // The plan goes first, because a node of 0.3.0 ignores the tenant, and would promote its cluster.
     let Plan { drill, drill_tenants, firing_alerts, destinations, .. } = request(client, Some(tenant), false).await?;
     let cluster = if drill { "the whole cluster stays silent until `metrolith cluster promote`\n" } else { "" };
     if !drill_tenants.iter().any(|name| name == tenant) {

@@ -39,7 +39,7 @@ pub(super) fn table(view: &ClusterStatus) -> String {
         let status = if node.is_unreachable() { "silent" } else { &node.status };
         let mut row = vec![cell(&node.name), node.id.to_string(), cell(&node.zone), cell(status)];
         row.extend([meta.to_owned(), node.replicas.to_string(), led_groups.to_string()]);
-        row.extend([cell(&node.grpc), cell(&node.http), cell(node.release()), node.level().to_string()]);
+        row.extend([cell(&node.grpc), cell(&node.http), cell(node.release()), node.protocol_level.to_string()]);
         row.push(node.roles().show());
         rows.push(row);
     }

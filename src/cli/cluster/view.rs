@@ -1,4 +1,4 @@
-//! The response of `/api/v1/cluster`. Nodes of earlier releases omit some fields.
+//! The response of `/api/v1/cluster`.
 //!
 //! *Invariants:* no I/O. A group whose membership is unknown is assumed to match its placement.
 //!
@@ -12,7 +12,7 @@ use serde::Deserialize;
 use crate::cli::columns;
 use crate::config::{Role, RoleSet};
 use crate::env::CLOCK_TOLERANCE_MS;
-use crate::meta::placement::copies::{self, ShardRanges, Shortage};
+use crate::meta::placement::copies::{self, ShardRanges};
 use crate::meta::protocol;
 use crate::meta::state::SHARDS_MAX;
 use crate::model::cold::CollectTree;
@@ -32,7 +32,7 @@ pub(super) struct ClusterStatus {
     pub epoch: u64,
     pub shards: u32,
     pub replication: u32,
-    pub protocol_level: Option<u32>,
+    pub protocol_level: u32,
     /// Whether no replica moves are running or planned.
     pub settled: Option<bool>,
     /// Shards that serve neither writes nor reads, with the reason.
@@ -56,7 +56,7 @@ pub(super) struct ReportedNode {
     /// Whether the node is reachable.
     pub answers: Option<bool>,
     version: String,
-    protocol_level: Option<u32>,
+    pub protocol_level: u32,
     pub votes_in_meta: bool,
     pub replicas: usize,
     clock_offset_seconds: Option<f64>,
@@ -109,16 +109,10 @@ impl ReportedNode {
     pub(super) fn release(&self) -> &str {
         protocol::release_of(&self.version)
     }
-
-    /// The node's protocol level. A server that predates `protocolLevel` reports it only in the version string.
-    pub(super) fn level(&self) -> u32 {
-        self.protocol_level.unwrap_or_else(|| protocol::level_of(&self.version))
-    }
 }
 
 impl ClusterStatus {
-    /// Formats the findings, and then what this status shows by itself: a finding takes some seconds to appear, and
-    /// servers of earlier releases have none.
+    /// Formats the findings, and then what this status shows by itself: a finding takes some seconds to appear.
     pub(super) fn format_problems(&self) -> String {
         let (findings, mut out) = (self.findings.as_deref().unwrap_or_default(), String::new());
         for ReportedFinding { kind, severity, summary, action } in findings {
@@ -260,26 +254,6 @@ impl ClusterStatus {
         out
     }
 
-    /// Returns the shards that would lose replicas without the `leaving` nodes. Servers of earlier releases do not
-    /// check this themselves.
-    pub(super) fn shortage_without(&self, leaving: &[String]) -> Option<Shortage> {
-        let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect_tree();
-        let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();
-        let desired_copies = copies::desired(self.replication);
-        // `desired` rounds down to an odd number, as the placement does.
-        let copies_left = copies::desired(eligible_nodes as u32).min(desired_copies);
-        let loses_copies = |group: &&ReportedGroup| group.replicas.len() > copies_left;
-        let copies_now = self.shard_groups().map(|group| group.replicas.len()).max().unwrap_or(0);
-        let shards: BTreeSet<_> = self.shard_groups().filter(loses_copies).filter_map(ReportedGroup::id).collect_tree();
-        let is_short = copies_left < desired_copies && eligible_nodes > 0 && !shards.is_empty();
-        is_short.then_some(Shortage {
-            shards,
-            count_before: copies_now,
-            count_after: copies_left,
-            missing_nodes: desired_copies - eligible_nodes.min(desired_copies),
-        })
-    }
-
     /// Whether draining a node takes a zone away and leaves fewer than three.
     pub(super) fn lacks_zones_without(&self, name: &str) -> bool {
         let Some(leaving) = self.node(name) else { return false };
@@ -292,10 +266,9 @@ impl ClusterStatus {
 
     /// Formats the cluster's protocol level and the nodes that keep it from being higher.
     pub(super) fn format_protocol_level(&self) -> String {
-        let node_levels = || self.nodes.iter().map(ReportedNode::level);
-        let cluster_level = self.protocol_level.or_else(|| node_levels().min()).unwrap_or(0);
-        let newest = node_levels().max().unwrap_or(0);
-        let downgraded = self.nodes.iter().filter(|node| node.level() < cluster_level && !node.grpc.is_empty());
+        let cluster_level = self.protocol_level;
+        let newest = self.nodes.iter().map(|node| node.protocol_level).max().unwrap_or(0);
+        let downgraded = self.nodes.iter().filter(|node| node.protocol_level < cluster_level && !node.grpc.is_empty());
         let downgraded = downgraded.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
         if !downgraded.is_empty() {
             return format!("protocol level {cluster_level}; upgrade these nodes, which lack it: {downgraded}\n");
@@ -303,7 +276,7 @@ impl ClusterStatus {
         if newest <= cluster_level {
             return format!("protocol level {cluster_level}\n");
         }
-        let outdated = self.nodes.iter().filter(|node| node.level() < newest).map(|node| node.name.as_str());
+        let outdated = self.nodes.iter().filter(|node| node.protocol_level < newest).map(|node| node.name.as_str());
         let outdated = outdated.collect::<Vec<_>>().join(", ");
         format!("protocol level {cluster_level}; {newest} once these nodes run the newer release: {outdated}\n")
     }
@@ -331,13 +304,13 @@ mod tests {
 
     #[test]
     fn nodes_that_hold_the_protocol_level_back_are_named() {
-        // A server that predates `protocolLevel` reports the level only in the version string.
-        let node = |name: &str, version: &str| json!({"name": name, "version": version});
-        let summary = |b: &str, c: &str| {
-            view(json!({"nodes": [node("a", "0.1.0+level.1"), node("b", b), node("c", c)]})).format_protocol_level()
+        let node = |name: &str, level: u32| json!({"name": name, "protocolLevel": level});
+        let summary = |level: u32| {
+            let nodes = [node("a", 15), node("b", level), node("c", level)];
+            view(json!({"protocolLevel": level, "nodes": nodes})).format_protocol_level()
         };
-        assert_eq!(summary("0.1.0", "0.1.0"), "protocol level 0; 1 once these nodes run the newer release: b, c\n");
-        assert_eq!(summary("0.2.0+level.1", "0.1.0+level.1"), "protocol level 1\n");
+        assert_eq!(summary(14), "protocol level 14; 15 once these nodes run the newer release: b, c\n");
+        assert_eq!(summary(15), "protocol level 15\n");
     }
 
     #[test]
@@ -385,15 +358,6 @@ Too few copies:
         assert_eq!(status(12, 7).format_shard_advice(), advice);
         let warning = "no running node has the role rule, so no rule file is loaded: add it to roles\n";
         assert_eq!(status(12, 3).format_missing_roles(), warning);
-    }
-
-    #[test]
-    fn loss_of_copies_is_detected_on_the_client() {
-        let status = cluster([None; 4], 0);
-        let message = status.shortage_without(&["n3".to_owned()]).unwrap().to_string();
-        assert_eq!(message, "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing");
-        assert_eq!(status.shortage_without(&[]), None);
-        assert_eq!(status.shortage_without(&["n9".to_owned()]), None);
     }
 
     #[test]

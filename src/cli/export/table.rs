@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{Counts, Selection};
 use crate::block::rollup_line::with_hours;
-use crate::block::{BlockWriter, RollupSeries, Scratch, SeriesInput, Version, WriterOptions, order};
+use crate::block::{BlockWriter, RollupSeries, Scratch, SeriesInput, WriterOptions, order};
 use crate::cli::progress::Progress;
 use crate::cli::reader::{Rollups, is_selected};
 use crate::cli::units;
@@ -175,7 +175,7 @@ impl<'a> TableExport<'a> {
         let options = WriterOptions::flush(BlockName::of_compaction(day, SEQUENCE, self.blocks));
         let options = WriterOptions { has_spreads: true, ..options.spanning(DAY_MS).for_tenant(self.dir.tenant()) };
         let options = if resolution == HOURLY { options.for_rollup(DAY_MS) } else { options };
-        Ok(BlockWriter::with_version(options, Version::V2, Scratch::default())?)
+        Ok(BlockWriter::spooled(options, Scratch::default())?)
     }
 
     fn store(&mut self, writer: BlockWriter, day: i64, resolution: &str) -> anyhow::Result<()> {

@@ -46,23 +46,20 @@ pub(in crate::cli) struct TableImport<'a> {
     pub bucket: &'a Bucket,
     /// Gets the samples.
     pub tenant: &'a TenantId,
-    /// Whether the node can add only what is missing. One of an earlier release adds whole blocks.
-    pub compares: bool,
 }
 
 impl TableImport<'_> {
     /// Skips the blocks named in `present`. Returns what was left out.
     pub(in crate::cli) fn run(&self, table: &TableSnapshot, present: &BTreeSet<String>) -> anyhow::Result<Vec<String>> {
-        let &Self { runtime, client, bucket, tenant, compares } = self;
-        let steps = steps_of(table, present, compares);
+        let &Self { runtime, client, bucket, tenant } = self;
+        let steps = steps_of(table, present);
         let removals: String = client.data(Method::GET, &format!("admin/tables/{tenant}/removals"))?;
         // Uploading and comparing count as half of the work each.
-        let passes = if compares { 2 } else { 1 };
-        let total_bytes = passes * steps.iter().map(|blocks| bytes_of(blocks)).sum::<u64>();
+        let total_bytes = 2 * steps.iter().map(|blocks| bytes_of(blocks)).sum::<u64>();
         let share = |bytes: u64| Some(bytes as f64 / total_bytes as f64);
         let (mut progress, mut done_bytes, mut counts) = (Progress::new(), 0, ImportCounts::default());
         let (mut losses, mut added) = (Vec::new(), 0);
-        let mut is_unchanged = compares;
+        let mut is_unchanged = true;
         let id_for = |blocks: &[Arc<Block>]| step_id(table, blocks, &removals);
         for mut blocks in steps {
             if !client.data::<Registration>(Method::GET, &format!("admin/imports/{}", id_for(&blocks)))?.is_done {
@@ -77,7 +74,7 @@ impl TableImport<'_> {
             let id = id_for(&blocks);
             let reply: RegistrationReply = client.data(Method::POST, &format!("admin/imports/{id}"))?;
             if reply.registration.is_done {
-                done_bytes += passes * bytes_of(&blocks);
+                done_bytes += 2 * bytes_of(&blocks);
                 continue;
             }
             let (longest_ms, path) =
@@ -96,10 +93,6 @@ impl TableImport<'_> {
                 print("an earlier run has finished this step meanwhile; its samples are not counted here\n")?;
                 is_unchanged = false;
             }
-            if !compares {
-                counts.add(&uploader.commit()?);
-                continue;
-            }
             let (uploaded, uploaded_counts) = uploader.into_uploaded()?;
             let effect = follow(client, &path, &serde_json::to_vec(&uploaded)?.into(), |done| {
                 let compared = (done * bytes_of(&blocks) as f64) as u64;
@@ -112,7 +105,7 @@ impl TableImport<'_> {
             losses.extend(effect.notes);
         }
         progress.clear();
-        print(&if compares { format!("{counts}; {added} samples were added\n") } else { format!("{counts}\n") })?;
+        print(&format!("{counts}; {added} samples were added\n"))?;
         losses.extend(counts.counted_losses());
         if is_unchanged && losses.is_empty() {
             print(NOTHING_CAME_BACK)?;
@@ -146,9 +139,8 @@ fn bytes_of(blocks: &[Arc<Block>]) -> u64 {
 
 /// The blocks of each import. Rollups that outlive raw samples come first, because they cannot join stored samples. The
 /// others come last, and add only hours whose raw samples have expired without a trace in the catalog. Blocks that may
-/// hold a second value of a timestamp come after those that outrank them. A node that `compares` keeps that order
-/// within an import; any other needs an import for each rank.
-fn steps_of(table: &TableSnapshot, present: &BTreeSet<String>, compares: bool) -> Vec<Vec<Arc<Block>>> {
+/// hold a second value of a timestamp come after those that outrank them. The node keeps that order within an import.
+fn steps_of(table: &TableSnapshot, present: &BTreeSet<String>) -> Vec<Vec<Arc<Block>>> {
     let outliving = TableBlocks::of(table, TimeRange::all(), true).outliving;
     let outliving = BTreeSet::of(outliving.iter().map(|block| block.name.clone()));
     let mut blocks = table.blocks().to_vec();
@@ -157,11 +149,10 @@ fn steps_of(table: &TableSnapshot, present: &BTreeSet<String>, compares: bool) -
     let mut periods = BTreeMap::<_, Vec<Vec<Arc<Block>>>>::new();
     for block in blocks {
         let kind = (block.is_rollup() && !outliving.contains(&block.name), !block.is_rollup());
-        let rank = (block.rank().0, block.ranks_after_heads().then_some(block.rank().1));
-        let key = (block.tags.window_start.div_euclid(PERIOD_MS), kind, (!compares).then_some(rank));
+        let key = (block.tags.window_start.div_euclid(PERIOD_MS), kind);
         let steps = periods.entry(key).or_default();
         match steps.last_mut() {
-            Some(step) if !compares || (step.len() < STEP_BLOCKS && bytes_of(step) < STEP_BYTES) => step.push(block),
+            Some(step) if step.len() < STEP_BLOCKS && bytes_of(step) < STEP_BYTES => step.push(block),
             _ => steps.push(vec![block]),
         }
     }

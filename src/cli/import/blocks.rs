@@ -19,7 +19,7 @@ use reqwest::{Method, StatusCode};
 
 use super::retention::Retention;
 use super::uncounted;
-use crate::block::{BlockWriter, Scratch, SeriesInput, Version, WriterOptions};
+use crate::block::{BlockWriter, Scratch, SeriesInput, WriterOptions};
 use crate::cli::server::{Refusal, RetryingClient};
 use crate::cli::units;
 use crate::env::crash;
@@ -161,8 +161,6 @@ pub(super) struct BlockUploader<'a> {
     tenant: TenantId,
     /// The number that the node gave the import when it was registered; part of the blocks' names.
     sequence: u64,
-    /// The newest version of blocks that the cluster reads.
-    version: Version,
     protocol_level: u32,
     retention: Retention,
     /// The length of the aligned periods in which series are pushed, in milliseconds.
@@ -194,7 +192,6 @@ impl<'a> BlockUploader<'a> {
             id,
             tenant: TenantId::new(&state.tenant).map_err(|reason| anyhow!(reason))?,
             sequence: state.sequence,
-            version: protocol::block_version(reply.protocol_level),
             retention,
             period_ms: state.period_ms(),
             end_ms: None,
@@ -270,7 +267,7 @@ impl<'a> BlockUploader<'a> {
             Some(open) => open,
             None => {
                 self.wait_for_room()?;
-                (BlockWriter::with_version(self.writer_options(self.period_ms), self.version, Scratch::default())?, 0)
+                (BlockWriter::spooled(self.writer_options(self.period_ms), Scratch::default())?, 0)
             }
         };
         let max_values = self.block_bytes() / VALUE_BYTES;
@@ -308,8 +305,7 @@ impl<'a> BlockUploader<'a> {
             files,
         });
         let last = &self.uploaded[self.uploaded.len() - 1..];
-        let can_check = resolution == RAW && self.protocol_level >= protocol::IMPORTED_ROLLUPS;
-        if self.finds_doubtful && can_check && uncounted::find(self.client, &self.id, last)?.samples > 0 {
+        if self.finds_doubtful && resolution == RAW && uncounted::find(self.client, &self.id, last)?.samples > 0 {
             self.doubtful.extend_from_slice(last);
         }
         Ok(())

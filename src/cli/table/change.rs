@@ -6,7 +6,7 @@
 
 use anyhow::ensure;
 use bytes::Bytes;
-use reqwest::{Method, StatusCode};
+use reqwest::Method;
 use tokio::runtime::Runtime;
 use url::form_urlencoded::Serializer;
 
@@ -14,7 +14,7 @@ use super::print;
 use crate::cli::backup::Manifest;
 use crate::cli::columns::printable;
 use crate::cli::progress::Progress;
-use crate::cli::server::{Refusal, RetryingClient, ServerArgs};
+use crate::cli::server::{RetryingClient, ServerArgs};
 use crate::cli::{chain, units};
 use crate::model::TenantId;
 use crate::recovery::undo::Effect;
@@ -55,11 +55,7 @@ pub(super) struct LossArgs {
 
 pub(super) fn restore(args: &RestoreArgs, runtime: &Runtime) -> anyhow::Result<String> {
     let (query, idle) = match args.delete {
-        Some(version) => {
-            // Earlier releases refuse the parameter.
-            let overwrite = if args.overwrite { "&overwrite=true" } else { "" };
-            (format!("delete={version}{overwrite}"), "that delete is undone already")
-        }
+        Some(version) => (format!("delete={version}&overwrite={}", args.overwrite), "that delete is undone already"),
         None => (
             String::new(),
             "no earlier retention is left to undo. If the current one is wrong, correct it first. \
@@ -89,13 +85,7 @@ pub(super) fn accept_loss(args: &LossArgs, runtime: &Runtime) -> anyhow::Result<
 type Sender = fn(&RetryingClient<'_>, &str, &mut dyn FnMut(f64)) -> anyhow::Result<Effect>;
 
 fn send_undo(client: &RetryingClient<'_>, path: &str, show: &mut dyn FnMut(f64)) -> anyhow::Result<Effect> {
-    match follow(client, &format!("{path}&progress=true"), &Bytes::new(), show) {
-        // A node of an earlier release refuses that parameter.
-        Err(e) if e.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == StatusCode::BAD_REQUEST) => {
-            client.data(Method::POST, path)
-        }
-        effect => effect,
-    }
+    follow(client, &format!("{path}&progress=true"), &Bytes::new(), show)
 }
 
 /// Repeats a request until its work has ended (`recovery::runs`). `show` gets the share that is done.

@@ -26,7 +26,7 @@ use super::features::Features;
 use super::roles::RoleSet;
 use super::scrape::Scraping;
 use super::section::section;
-use super::value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
+use super::value::{ByteSize, LogFormat, LogLevel, StringList};
 use crate::model::TenantId;
 pub use limits::Limits;
 pub use ui::Ui;
@@ -184,8 +184,6 @@ section! {
     structured {
         /// How OTLP metrics become series.
         otlp: super::otlp::Otlp;
-        /// Unused, and kept for programs that name it. The setting `roles` is in `role_set`.
-        roles: Roles;
         /// Per-tenant overrides of `limits`.
         overrides: BTreeMap<TenantId, Limits>;
         /// The Alertmanagers that receive alerts.

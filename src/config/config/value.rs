@@ -311,21 +311,6 @@ choice! {
     } kind "logfmt or json"
 }
 
-choice! {
-    /// The type that the setting `roles` had in earlier releases.
-    pub enum Roles {
-        /// Every role.
-        All = "all",
-    } kind "all"
-}
-
-#[allow(clippy::derivable_impls, reason = "`choice!` defines the enum")]
-impl Default for Roles {
-    fn default() -> Self {
-        Self::All
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

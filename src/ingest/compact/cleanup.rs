@@ -73,9 +73,9 @@ pub(super) enum Reason {
     Expired(SeriesExpiry),
     /// These raw blocks have samples that lose against those of other blocks (`repeats`).
     Repeats(BTreeSet<BlockName>),
-    /// The block is older than `version`, or is a rollup that can gain the key samples of native histograms. Days that
+    /// The block is of version 1, or is a rollup that can gain the key samples of native histograms. Days that
     /// end after `ended_by_ms` are left to their merge.
-    Outdated { version: Version, ended_by_ms: i64 },
+    Outdated { ended_by_ms: i64 },
 }
 
 impl Reason {
@@ -85,8 +85,8 @@ impl Reason {
             Self::Deletes { newest } => block.pending_deletes().any(|delete| delete.version <= *newest),
             Self::Expired(expiry) => expiry.is_due(table, block),
             Self::Repeats(names) => !block.is_rollup() && names.contains(&block.name),
-            Self::Outdated { version, ended_by_ms } => {
-                (block.is_outdated(*version) || (*version >= Version::V2 && lacks_key_samples(table, block)))
+            Self::Outdated { ended_by_ms } => {
+                (block.is_outdated(Version::V2) || lacks_key_samples(table, block))
                     && period_start(block.tags.range.end, DAY_MS).saturating_add(DAY_MS) <= *ended_by_ms
             }
         }
@@ -134,7 +134,7 @@ impl Compactor {
         self.quarantined.lock().retain(|name, _| view.table.blocks().iter().all(|block| block.name != *name));
         self.count_quarantined();
         let pass = self.begin_pass();
-        let mut turn = self.begin_turn(&pass, tenant).await?.ok_or(CompactError::Superseded)?;
+        let mut turn = pass.turn(tenant);
         self.clean_up(&mut turn, true).await?;
         if let Some(PlanningView { table, .. }) = self.view(tenant).await?
             && let Some(block) = table.blocks().iter().find(|b| b.has_pending_deletes() && !self.can_rewrite(&table, b))
@@ -321,7 +321,7 @@ impl Compactor {
             // An undo may have revived a delete that was finished.
             let finished_before = view.table.transactions().get(FINISHED_APP_ID).copied().unwrap_or(0);
             let mut transactions = vec![(FINISHED_APP_ID, last.version.max(finished_before))];
-            transactions.extend(self.decision(&view.table, sequence, None));
+            transactions.push(self.decision(&view.table, sequence, None));
             let change = TableChange { removes, transactions, ..TableChange::default() };
             let id = (layout::compaction_app_id(tenant), sequence);
             crash::point_on(self.me, "finish-deletes");

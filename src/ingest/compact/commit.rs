@@ -63,7 +63,7 @@ impl Compactor {
                 return Err(CompactError::Superseded);
             }
             crash::point_on(self.me, "compact-checked");
-            change.transactions = Vec::from_iter(self.decision(&current.table, current.sequence, Some(&claim.lease)));
+            change.transactions = vec![self.decision(&current.table, current.sequence, Some(&claim.lease))];
             change.transactions.extend(&own_transactions);
             if self.propose(&current, uploaded_ms, &change).await? {
                 crash::point_on(self.me, "compact-committed");
@@ -80,19 +80,18 @@ impl Compactor {
         table: &TableSnapshot,
         sequence: u64,
         ending: Option<&Arc<LeaseGuard>>,
-    ) -> Option<(&'static str, u64)> {
+    ) -> (&'static str, u64) {
         let running = self.running_jobs(table.tenant()).into_iter();
         let others = running.filter(|job| ending.is_none_or(|lease| lease.name() != job.name(table.tenant())));
         let first_open = others.map(|job| job.sequence).fold(sequence, u64::min);
         let decided = first_open.saturating_sub(1).max(last_decided(table, sequence));
-        self.shares_jobs().then_some((DECIDED_APP_ID, decided))
+        (DECIDED_APP_ID, decided)
     }
 
     /// Whether the last commit spared the numbers of jobs that have ended since. In a table that gets no further
     /// commit, their files would never be swept.
     pub(super) fn has_numbers_to_decide(&self, view: &PlanningView) -> bool {
-        self.shares_jobs()
-            && last_decided(&view.table, view.sequence) + 2 < view.sequence
+        last_decided(&view.table, view.sequence) + 2 < view.sequence
             && self.running_jobs(view.table.tenant()).is_empty()
     }
 
@@ -100,7 +99,7 @@ impl Compactor {
         let Some(view) = self.view(tenant).await?.filter(|view| self.has_numbers_to_decide(view)) else {
             return Ok(());
         };
-        let transactions = Vec::from_iter(self.decision(&view.table, view.sequence, None));
+        let transactions = vec![self.decision(&view.table, view.sequence, None)];
         let change = TableChange { transactions, ..TableChange::default() };
         // A commit that comes first decides them too.
         self.propose(&view, self.clock.now_ms(), &change).await.map(drop)

@@ -256,7 +256,7 @@ impl Compactor {
         let expire_blocks = retention.clone().map(Stage::Expire);
         let expire_series = retention.map(|retention| Stage::Rewrite(Reason::Expired(SeriesExpiry::new(retention))));
         let none_held = Ready { eligibility, is_held: Arc::new(|_: &Block| false) };
-        let can_wait = [self.upgrade_stage(eligibility), Stage::RollUp(none_held.clone(), MergeSize::Any)];
+        let can_wait = [Self::upgrade_stage(eligibility), Stage::RollUp(none_held.clone(), MergeSize::Any)];
         let is_behind = |table: &TableSnapshot| can_wait.iter().any(|stage| self.has_job(table, stage));
         let merges = [Stage::Merge(none_held.clone()), Stage::RollUp(none_held, MergeSize::Small)];
         let has_jobs = merges.iter().chain(&expire_blocks).chain(&expire_series).any(|s| self.has_job(&view.table, s))
@@ -264,10 +264,7 @@ impl Compactor {
         if !has_jobs && view.table.deletes().is_empty() && !self.has_numbers_to_decide(&view) {
             return Ok(is_behind(&view.table));
         }
-        let Some(mut turn) = self.begin_turn(pass, tenant).await? else {
-            pass.summary.lock().elsewhere += 1;
-            return Ok(false);
-        };
+        let mut turn = pass.turn(tenant);
         self.run_retention(&mut turn, expire_blocks, &limits).await?;
         let is_held = self.held_blocks(&view.table).await;
         let ready = Ready { eligibility, is_held: Arc::new(is_held) };
@@ -290,9 +287,8 @@ impl Compactor {
         self.run_stage(turn, &Stage::Rewrite(Reason::Repeats(blocks))).await
     }
 
-    fn upgrade_stage(&self, eligibility: Eligibility) -> Stage {
-        let version = protocol::block_version(self.views.current().protocol_level());
-        Stage::Rewrite(Reason::Outdated { version, ended_by_ms: eligibility.ended_by_ms })
+    fn upgrade_stage(eligibility: Eligibility) -> Stage {
+        Stage::Rewrite(Reason::Outdated { ended_by_ms: eligibility.ended_by_ms })
     }
 
     /// Rewrites a tenant's blocks of an older version and merges its large rollups, until `deadline`.
@@ -303,9 +299,9 @@ impl Compactor {
         eligibility: Eligibility,
         deadline: Duration,
     ) -> Result<(), CompactError> {
-        let Some(mut turn) = self.begin_turn(pass, tenant).await? else { return Ok(()) };
+        let mut turn = pass.turn(tenant);
         turn.deadline = deadline;
-        self.run_stage(&mut turn, &self.upgrade_stage(eligibility)).await?;
+        self.run_stage(&mut turn, &Self::upgrade_stage(eligibility)).await?;
         let Some(view) = self.view(tenant).await? else { return Ok(()) };
         let ready = Ready { eligibility, is_held: Arc::new(self.held_blocks(&view.table).await) };
         self.run_stage(&mut turn, &Stage::RollUp(ready, MergeSize::Any)).await
@@ -360,11 +356,10 @@ impl Compactor {
     }
 
     pub(super) fn output(&self, view: &PlanningView) -> Output {
-        let (level, scratch) = (self.views.current().protocol_level(), self.scratch.with_budget(self.job_bytes()));
-        let (dir, bucket, version) =
-            (view.table.dir().clone(), self.editor.bucket.clone(), protocol::block_version(level));
-        let mut output = Output::new(dir, bucket, view.sequence, self.clock.now_ms(), version, scratch);
-        output.has_spreads = level >= protocol::SPREADS;
+        let scratch = self.scratch.with_budget(self.job_bytes());
+        let dir = view.table.dir().clone();
+        let mut output = Output::new(dir, self.editor.bucket.clone(), view.sequence, self.clock.now_ms(), scratch);
+        output.has_spreads = self.views.current().protocol_level() >= protocol::SPREADS;
         output
     }
 

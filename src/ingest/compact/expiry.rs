@@ -27,7 +27,7 @@ use super::scope::Scope;
 use super::series_expiry::SeriesExpiry;
 use super::{CompactError, Compactor};
 use crate::config::Limits;
-use crate::meta::{Command, protocol};
+use crate::meta::Command;
 use crate::model::hours::whole_hours;
 use crate::model::time::DAY_MS;
 use crate::model::{NodeId, TenantId, TimeRanges};
@@ -178,7 +178,7 @@ impl Compactor {
     /// trusted or is not needed.
     pub(super) async fn expiry_time(&self) -> Result<Option<i64>, CompactError> {
         let state = self.views.current();
-        if state.protocol_level() < protocol::RETENTION || !self.clock.is_synchronised() {
+        if !self.clock.is_synchronised() {
             return Ok(None);
         }
         let is_due = |now| state.time.is_none_or(|time| time.is_due(now));

@@ -86,10 +86,7 @@ impl Compactor {
             }
             for (tenant, version) in state.followed_tables(&self.editor.tables) {
                 // During a reshard, the former shards may still hold samples that win against those of the new ones.
-                if seen.get(tenant).is_some_and(|(last, _)| *last == version)
-                    || state.epochs.len() > 1
-                    || !self.shares_jobs()
-                {
+                if seen.get(tenant).is_some_and(|(last, _)| *last == version) || state.epochs.len() > 1 {
                     continue;
                 }
                 let is_done = self.merge_flushes_of(tenant).await.unwrap_or_else(|error| {
@@ -113,11 +110,9 @@ impl Compactor {
         if self.has_job(&view.table, &stage) {
             // The jobs of a pass take the whole memory budget.
             let (_guard, pass) = (self.pass_lock.lock().await, self.begin_pass());
-            if let Some(mut turn) = self.begin_turn(&pass, tenant).await? {
-                self.run_stage(&mut turn, &stage).await.inspect_err(|_| {
-                    self.metrics.failures.inc();
-                })?;
-            }
+            self.run_stage(&mut pass.turn(tenant), &stage).await.inspect_err(|_| {
+                self.metrics.failures.inc();
+            })?;
         }
         Ok(!self.has_job(&view.table, &Stage::MergeFlushes { ended_by_ms: i64::MAX }))
     }

@@ -104,7 +104,7 @@ impl Compactor {
                 jobs.into_iter().map(Job::of_part).find(|job| accepts(&job.scope))
             }
             Stage::Merge(ready) => {
-                // A node of an earlier release would cut the halves again, by hashes.
+                // A node of 0.3.0 would cut the halves again, by hashes.
                 let may_cut = self.views.current().protocol_level() >= protocol::SPLITS;
                 let is_allowed = |job: &Job| may_cut || !matches!(job.work, Work::Split(..));
                 self.merges(table, ready).into_iter().find(|job| is_allowed(job) && accepts(&job.scope))
@@ -121,7 +121,7 @@ impl Compactor {
     pub(super) fn division(&self) -> Division {
         let (max_series, shards) = (self.config.compaction.part_series, self.views.current().shard_map.shards);
         let max_inputs = self.job_bytes() / INPUT_BYTES;
-        if self.shares_jobs() { Division { max_series, shards, max_inputs } } else { Division::NONE }
+        Division { max_series, shards, max_inputs }
     }
 
     fn merges(&self, table: &TableSnapshot, ready: &Ready) -> Vec<Job> {
@@ -149,7 +149,7 @@ impl Compactor {
 
     fn find_rollup(&self, table: &TableSnapshot, ready: &Ready, size: MergeSize, accepts: &Accepts<'_>) -> Option<Job> {
         let limits = self.config.limits_of(table.tenant());
-        if !limits.writes_rollups() || self.views.current().protocol_level() < protocol::ROLLUPS {
+        if !limits.writes_rollups() {
             return None;
         }
         // Skip the current day even with `Eligibility::ALWAYS`: its rollups would be outdated at once.

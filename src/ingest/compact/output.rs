@@ -12,8 +12,7 @@ use std::sync::Arc;
 use super::CompactError;
 use super::input::{InputBlock, MergeScope};
 use super::merge::SeriesMerger;
-use super::plan::MAX_BLOCK_SAMPLES;
-use crate::block::{self, BlockWriter, FinishedBlock, Scratch, SeriesHistograms, SeriesInput, Version, WriterOptions};
+use crate::block::{self, BlockWriter, FinishedBlock, Scratch, SeriesHistograms, SeriesInput, WriterOptions};
 use crate::model::{BlockName, TimeRange};
 use crate::store::Bucket;
 use crate::store::CachedStore;
@@ -23,7 +22,6 @@ use crate::store::layout::{DataFile, RAW, TableDir, stored_kind_name};
 /// The blocks that one commit adds.
 pub(super) struct Output {
     pub dir: TableDir,
-    pub version: Version,
     /// Whether rollups keep the spreads of their hours.
     pub has_spreads: bool,
     /// Has the memory budget of the job.
@@ -54,17 +52,9 @@ pub(super) struct OutputSpec {
 }
 
 impl Output {
-    pub(super) fn new(
-        dir: TableDir,
-        bucket: Bucket,
-        sequence: u64,
-        started_ms: i64,
-        version: Version,
-        scratch: Scratch,
-    ) -> Self {
+    pub(super) fn new(dir: TableDir, bucket: Bucket, sequence: u64, started_ms: i64, scratch: Scratch) -> Self {
         Self {
             dir,
-            version,
             has_spreads: false,
             scratch,
             keys: 0..=u64::MAX,
@@ -82,7 +72,7 @@ impl Output {
     pub(super) async fn write_raw(&mut self, inputs: Vec<InputBlock>, spec: &OutputSpec) -> Result<(), CompactError> {
         let scope = self.merge_scope(inputs.len());
         let mut merger = SeriesMerger::within(inputs, scope).await?;
-        let (mut open_writer, mut samples) = (None, 0);
+        let mut open_writer = None;
         let mut histograms = SeriesHistograms::default();
         while let Some(series) = merger.next_either(&mut histograms).await? {
             let writer = match &mut open_writer {
@@ -96,10 +86,8 @@ impl Output {
                 exemplars: &series.exemplars,
             };
             writer.push_histograms(input, &histograms).map_err(CompactError::Write)?;
-            samples += (series.samples.len() + histograms.runs.len()) as u64;
-            if writer.is_full() || (self.version == Version::V1 && samples >= MAX_BLOCK_SAMPLES) {
+            if writer.is_full() {
                 self.upload(open_writer.take(), RAW, spec).await?;
-                samples = 0;
             }
         }
         self.upload(open_writer, RAW, spec).await
@@ -111,7 +99,7 @@ impl Output {
     }
 
     pub(super) fn writer(&self, options: WriterOptions) -> Result<BlockWriter, CompactError> {
-        BlockWriter::with_version(options, self.version, self.scratch.clone()).map_err(CompactError::Write)
+        BlockWriter::spooled(options, self.scratch.clone()).map_err(CompactError::Write)
     }
 
     /// The options of the next block.

@@ -23,10 +23,9 @@ use super::compactor::PlanningView;
 use super::input::{InputBlock, InputCursor, MergeScope, SeriesPart, hides_anything};
 use super::merge::{MergedSeries, SeriesMerger, merge_samples};
 use super::output::{Output, OutputSpec};
-use super::plan::MAX_LONG_SAMPLES;
 use super::rollup_plan::{KEY_SAMPLES_GENERATION, RollupUnit, missing_key_samples};
 use super::{CompactError, Compactor};
-use crate::block::{RollupSeries, SeriesInput, Version, order};
+use crate::block::{RollupSeries, SeriesInput, order};
 use crate::env::work;
 use crate::model::histogram::kept_samples;
 use crate::model::hours::{self, Summary};
@@ -52,10 +51,8 @@ impl Compactor {
             .stored
             .iter()
             .flat_map(|block| block.pending_deletes().filter_map(|delete| delete.range.intersection(block.tags.range)));
-        // An older node would not update key samples, so they wait for the version that no such node can write.
-        let with_key_samples = output.version >= Version::V2;
-        let upgraded = unit.stored.iter().filter(|_| with_key_samples);
-        let missing: Vec<TimeRange> = upgraded.flat_map(|block| missing_key_samples(&view.table, block)).collect();
+        let missing: Vec<TimeRange> =
+            unit.stored.iter().flat_map(|block| missing_key_samples(&view.table, block)).collect();
         let stale =
             unit.clone().with_stale(unit.stale.iter().chain(deleted.filter(|_| hides_anything)).chain(missing)).stale;
         let raw = view.table.blocks_in(RAW, unit.range()).filter(|block| stale.overlaps(block.tags.range));
@@ -65,12 +62,13 @@ impl Compactor {
         });
         let raw = self.open(&raw.cloned().collect::<Vec<Arc<Block>>>()).await?;
         let expiry_mark = unit.stored.iter().any(|block| block.tags.expiry_mark.is_some()).then_some(0);
-        let generation = if with_key_samples { KEY_SAMPLES_GENERATION } else { 0 };
-        let spec =
-            OutputSpec { tags: BlockTags { expiry_mark, generation, ..view.tags(unit.start) }, length: unit.length };
+        let spec = OutputSpec {
+            tags: BlockTags { expiry_mark, generation: KEY_SAMPLES_GENERATION, ..view.tags(unit.start) },
+            length: unit.length,
+        };
         let (scope, prefers_raw) = (output.merge_scope(stored.len() + raw.len()), unit.prefers_raw);
         let write = async move {
-            let merger = RollupMerger::new(stored, raw, stale, scope, with_key_samples, prefers_raw).await?;
+            let merger = RollupMerger::new(stored, raw, stale, scope, prefers_raw).await?;
             output.write_rollup(merger, &spec).await.map(|()| output)
         };
         work::offload(write).await.map_err(|_| CompactError::Stopping)?
@@ -79,7 +77,7 @@ impl Compactor {
 
 impl Output {
     async fn write_rollup(&mut self, mut merger: RollupMerger, spec: &OutputSpec) -> Result<(), CompactError> {
-        let (mut open_writer, mut values) = (None, 0);
+        let mut open_writer = None;
         while let Some(RollupSeries { labels, tails, hours }) = merger.next().await? {
             let hash = series_hash(self.dir.tenant().as_str(), labels.canonical());
             let writer = match &mut open_writer {
@@ -88,10 +86,8 @@ impl Output {
             };
             let input = SeriesInput { labels: &labels, hash, samples: &tails, exemplars: &[] };
             writer.push_with_hours(input, &hours).map_err(CompactError::Write)?;
-            values += (tails.len() + hours.len()) as u64;
-            if writer.is_full() || (self.version == Version::V1 && values > MAX_LONG_SAMPLES) {
+            if writer.is_full() {
                 self.upload(open_writer.take(), HOURLY, spec).await?;
-                values = 0;
             }
         }
         self.upload(open_writer, HOURLY, spec).await
@@ -104,7 +100,6 @@ struct RollupMerger {
     raw: SeriesMerger,
     next_raw: Option<MergedSeries>,
     stale: TimeRanges,
-    with_key_samples: bool,
     prefers_raw: bool,
 }
 
@@ -114,14 +109,13 @@ impl RollupMerger {
         raw: Vec<InputBlock>,
         stale: TimeRanges,
         scope: MergeScope,
-        with_key_samples: bool,
         prefers_raw: bool,
     ) -> Result<Self, CompactError> {
         let span =
             stale.iter().reduce(|first, last| TimeRange::new(first.start, last.end)).unwrap_or(TimeRange::new(0, -1));
         let mut raw = SeriesMerger::within(raw, MergeScope { range: span, ..scope.clone() }).await?;
         let stored = InputCursor::open_all(stored, &scope).await?;
-        Ok(Self { stored, next_raw: raw.next().await?, raw, stale, with_key_samples, prefers_raw })
+        Ok(Self { stored, next_raw: raw.next().await?, raw, stale, prefers_raw })
     }
 
     /// The next series that has hours or samples.
@@ -166,7 +160,7 @@ impl RollupMerger {
         if self.prefers_raw {
             make_way_for(&raw, &mut series);
         }
-        updated(series, raw, self.with_key_samples)
+        updated(series, raw)
     }
 }
 
@@ -183,7 +177,7 @@ fn make_way_for(raw: &Columns, stored: &mut RollupSeries) {
 }
 
 /// Adds the `raw` samples of some hours to the rollup of a series.
-fn updated(stored: RollupSeries, raw: Columns, with_key_samples: bool) -> RollupSeries {
+fn updated(stored: RollupSeries, raw: Columns) -> RollupSeries {
     if raw.is_empty() {
         return stored;
     }
@@ -203,8 +197,5 @@ fn updated(stored: RollupSeries, raw: Columns, with_key_samples: bool) -> Rollup
     hours::summarise(&samples, &mut computed);
     add_spreads(stored.labels.metric(), &samples, &mut computed);
     hours::update(&stored.hours, &computed, &samples, &mut hours);
-    for hour in hours.iter_mut().filter(|hour| !with_key_samples && hour.has_histograms()) {
-        *hour = Summary::of_histograms(hour.span(), 0, false);
-    }
     RollupSeries { labels: stored.labels, tails: merge(tails, kept_samples(&samples, &hours)), hours }
 }

@@ -9,7 +9,6 @@
 //!
 //! *Invariants:*
 //! - Leases only prevent wasted work; `commit` is safe without them.
-//! - Below [`protocol::SHARED_JOBS`], a turn holds the lease of the whole table and runs one job at a time.
 //! - A failure ends the turn, but only after the jobs that are running.
 //!
 //! *Not here:* planning and running a job (`job`), the order of stages (`compactor`).
@@ -28,14 +27,13 @@ use super::job::{Job, Stage, Work};
 use super::scope::{JobLease, Scope};
 use super::{CompactError, Compactor};
 use crate::env::crash;
+use crate::meta::LeaseGuard;
 use crate::meta::editor::MAX_ATTEMPTS;
-use crate::meta::{LeaseGuard, protocol};
 use crate::model::TenantId;
 use crate::store::layout;
 
 /// What the turns of a pass share.
 pub(super) struct Pass {
-    is_shared: bool,
     /// The number of jobs that may run at once.
     pub concurrency: usize,
     permits: Arc<Semaphore>,
@@ -45,8 +43,6 @@ pub(super) struct Pass {
 pub(super) struct Turn<'a> {
     pass: &'a Pass,
     pub tenant: &'a TenantId,
-    /// The lease of the whole table, unless jobs are shared.
-    table_lease: Option<Arc<LeaseGuard>>,
     /// No job starts after this monotonic time.
     pub deadline: Duration,
     /// Whether work was left to another node.
@@ -62,41 +58,25 @@ enum Event {
     Finished,
 }
 
+impl Pass {
+    pub(super) fn turn<'a>(&'a self, tenant: &'a TenantId) -> Turn<'a> {
+        Turn { pass: self, tenant, deadline: Duration::MAX, is_elsewhere: false }
+    }
+}
+
 impl Compactor {
-    pub(super) fn shares_jobs(&self) -> bool {
-        self.views.current().protocol_level() >= protocol::SHARED_JOBS
-    }
-
     pub(super) fn begin_pass(&self) -> Pass {
-        let is_shared = self.shares_jobs();
-        let concurrency = if is_shared { self.config.compaction.jobs() } else { 1 };
-        Pass { is_shared, concurrency, permits: Arc::new(Semaphore::new(concurrency)), summary: Mutex::default() }
-    }
-
-    /// Returns `None` if another node has the table to itself.
-    pub(super) async fn begin_turn<'a>(
-        &self,
-        pass: &'a Pass,
-        tenant: &'a TenantId,
-    ) -> Result<Option<Turn<'a>>, CompactError> {
-        let turn = Turn { pass, tenant, table_lease: None, deadline: Duration::MAX, is_elsewhere: false };
-        if pass.is_shared {
-            return Ok(Some(turn));
-        }
-        let lease = self.lease_table(&turn).await?;
-        Ok(lease.map(|lease| Turn { table_lease: Some(lease), ..turn }))
+        let concurrency = self.config.compaction.jobs();
+        Pass { concurrency, permits: Arc::new(Semaphore::new(concurrency)), summary: Mutex::default() }
     }
 
     /// Acquires the lease of the table; `None` if another node holds it.
     pub(super) async fn lease_table(&self, turn: &Turn<'_>) -> Result<Option<Arc<LeaseGuard>>, CompactError> {
-        self.lease(turn, &layout::compaction_app_id(turn.tenant)).await
+        self.lease(&layout::compaction_app_id(turn.tenant)).await
     }
 
-    async fn lease(&self, turn: &Turn<'_>, name: &str) -> Result<Option<Arc<LeaseGuard>>, CompactError> {
-        match &turn.table_lease {
-            Some(lease) => Ok(Some(Arc::clone(lease))),
-            None => Ok(self.leases.acquire(name).await.map_err(CompactError::Meta)?.map(Arc::new)),
-        }
+    async fn lease(&self, name: &str) -> Result<Option<Arc<LeaseGuard>>, CompactError> {
+        Ok(self.leases.acquire(name).await.map_err(CompactError::Meta)?.map(Arc::new))
     }
 
     /// A tenant's jobs on all nodes, in the order in which they were leased.
@@ -149,7 +129,7 @@ impl Compactor {
                 return Ok(Event::NoJob { is_blocked: !running.is_empty() && self.has_job(&view.table, stage) });
             };
             let wanted = JobLease { scope, sequence: view.sequence };
-            let Some(lease) = self.lease(turn, &wanted.name(turn.tenant)).await? else { continue };
+            let Some(lease) = self.lease(&wanted.name(turn.tenant)).await? else { continue };
             crash::point_on(self.me, "compact-leased");
             let Some(view) = self.view(turn.tenant).await? else { continue };
             if let Some((claim, work)) = self.confirm(&view, stage, &wanted, lease) {

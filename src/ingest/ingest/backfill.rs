@@ -35,7 +35,6 @@ use super::{Ingest, IngestError, Origin};
 use crate::config::Limits;
 use crate::error::Kind;
 use crate::head::Head;
-use crate::meta::protocol;
 use crate::model::labels::LabelBounds;
 use crate::model::time::{WINDOW_MS, format_duration_ms, format_time, window_start};
 use crate::model::{Batch, Labels, TenantId};
@@ -180,8 +179,7 @@ impl Ingest {
         history: Cow<'_, Batch>,
         now: i64,
     ) -> Result<WriteOutcome, IngestError> {
-        let is_possible = self.distributor.context.views.current().protocol_level() >= protocol::LOGGED_HISTORY;
-        if is_possible && suits_heads(&history, now) && self.gate.admit_kind(RowKind::History).is_ok() {
+        if suits_heads(&history, now) && self.gate.admit_kind(RowKind::History).is_ok() {
             let mut outcome = WriteOutcome::default();
             match self.append_oldest_first((tenant, class), &history, &mut outcome).boxed().await {
                 Ok(()) if !outcome.rejected.iter().any(|(reason, _)| lacks_room(reason)) => return Ok(outcome),

@@ -42,7 +42,7 @@ use crate::env::{LongLock, crash, work};
 use crate::error::{Error, Kind};
 use crate::head::HeadReader;
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
-use crate::meta::{TableEditor, TableView, protocol, shard_group};
+use crate::meta::{TableEditor, TableView, shard_group};
 use crate::model::matcher::all_match;
 use crate::model::{BlockName, Matcher, NodeId, TenantId, TimeRange};
 use crate::promql::parse_selector;
@@ -217,13 +217,11 @@ impl Deleter {
                     shard.state.lock_read().head.trash.keys().all(|id| id.tenant != tenant || id.delete > newest);
                 return Ok(ApplyDeletesReply { is_flushed: is_saved && flushed >= applied.last_sequence });
             }
-            let level = self.editor.meta.views.current().protocol_level();
-            if let Some(entry) = shard.upgrade_entry(level) {
+            if let Some(entry) = shard.upgrade_entry() {
                 shard.group.propose(entry).await.map_err(to_error)?;
             }
             let (replica, name, deletes) = (Arc::clone(&shard), tenant.clone(), Arc::clone(&deletes));
-            let entries =
-                work::offload(async move { resolve(&replica, name, &deletes, (applied.version, newest), level) });
+            let entries = work::offload(async move { resolve(&replica, name, &deletes, (applied.version, newest)) });
             for entry in entries.await.map_err(|_| unavailable("the node is stopping".to_owned()))?? {
                 shard.group.propose(entry).await.map_err(to_error)?;
             }
@@ -239,43 +237,39 @@ impl Deleter {
     }
 }
 
-/// Returns the entries that apply the next deletes whose versions are above `from`, at most up to `to`.
+/// Returns the entries that apply the next delete whose version is above `from`. Deletes are undone one by one, so each
+/// fills bags of its own. If none is left, the shard goes on to version `to`.
 fn resolve(
     shard: &Shard,
     tenant: TenantId,
     deletes: &[LiveDelete],
     (from, to): (u64, u64),
-    level: u32,
 ) -> Result<Vec<Bytes>, Error> {
-    let (mut entries, mut cuts) = (Vec::new(), Vec::new());
     // A shard of a later epoch holds only samples that are newer than the delete.
-    for delete in deletes.iter().filter(|delete| delete.version > from && delete.epoch >= shard.epoch.0) {
-        let (range, selectors) = (TimeRange::new(delete.start, delete.end), parse_all(&delete.selectors)?);
-        let mut ids = RoaringBitmap::new();
-        for matchers in &selectors {
-            ids |= HeadReader::new(&mut LockedShard(shard.state.lock_read()), &tenant).series_ids(matchers);
-        }
-        cuts.push((range, ids));
-        if level >= protocol::TIMED_METADATA && range.start <= 0 {
-            let mut rows = shard.state.lock_read().head.metadata_until(&tenant, range.end);
-            rows.retain(|row| selectors.iter().any(|matchers| selects_metric(matchers, row)));
-            for part in rows.chunks(METRICS_PER_ENTRY) {
-                let metrics = part.iter().map(|row| &*row.metric).collect();
-                entries.push(MetadataCommand::Delete { tenant: tenant.clone(), from, metrics }.encode());
-            }
-        }
-        // The series of a total may be retired, and then has no id.
-        let mut deleted = shard.state.lock_read().head.totals_ending_in(&tenant, range);
-        deleted.retain(|(_, labels)| selectors.iter().any(|matchers| all_match(matchers, labels.canonical())));
-        let hashes: Vec<u64> = deleted.iter().map(|(hash, _)| *hash).collect();
-        entries.extend(hashes.chunks(TOTALS_PER_ENTRY).map(|part| totals::delete_entry(&tenant, from, range, part)));
-        // Deletes are undone one by one, so each fills bags of its own.
-        if level >= protocol::TRASH {
-            entries.push(drop_to_trash_entry(&DropSamples { tenant, from, to: delete.version, cuts }));
-            return Ok(entries);
+    let Some(delete) = deletes.iter().find(|delete| delete.version > from && delete.epoch >= shard.epoch.0) else {
+        return Ok(vec![drop_entry(&DropSamples { tenant, from, to, cuts: Vec::new() })]);
+    };
+    let range = TimeRange::new(delete.start, delete.end);
+    let selectors = parse_all(&delete.selectors)?;
+    let mut ids = RoaringBitmap::new();
+    for matchers in &selectors {
+        ids |= HeadReader::new(&mut LockedShard(shard.state.lock_read()), &tenant).series_ids(matchers);
+    }
+    let mut entries = Vec::new();
+    if range.start <= 0 {
+        let mut rows = shard.state.lock_read().head.metadata_until(&tenant, range.end);
+        rows.retain(|row| selectors.iter().any(|matchers| selects_metric(matchers, row)));
+        for part in rows.chunks(METRICS_PER_ENTRY) {
+            let metrics = part.iter().map(|row| &*row.metric).collect();
+            entries.push(MetadataCommand::Delete { tenant: tenant.clone(), from, metrics }.encode());
         }
     }
-    entries.push(drop_entry(&DropSamples { tenant, from, to, cuts }));
+    // The series of a total may be retired, and then has no id.
+    let mut deleted = shard.state.lock_read().head.totals_ending_in(&tenant, range);
+    deleted.retain(|(_, labels)| selectors.iter().any(|matchers| all_match(matchers, labels.canonical())));
+    let hashes: Vec<u64> = deleted.iter().map(|(hash, _)| *hash).collect();
+    entries.extend(hashes.chunks(TOTALS_PER_ENTRY).map(|part| totals::delete_entry(&tenant, from, range, part)));
+    entries.push(drop_to_trash_entry(&DropSamples { tenant, from, to: delete.version, cuts: vec![(range, ids)] }));
     Ok(entries)
 }
 

@@ -14,7 +14,6 @@ use super::Ingest;
 use super::shard::ingester::Shard;
 use super::shard::metadata::MetadataCommand;
 use crate::env::{LongLock, long_work};
-use crate::meta::protocol;
 use crate::model::time::HOUR_MS;
 use crate::raft::RaftError;
 
@@ -32,8 +31,7 @@ impl Ingest {
                 checked.clear();
                 self.outcomes.forget_departed();
             }
-            if self.flusher.views.current().protocol_level() < protocol::TIMED_METADATA || !self.clock.is_synchronised()
-            {
+            if !self.clock.is_synchronised() {
                 continue;
             }
             for shard in Vec::clone(&self.flusher.shards.all()) {

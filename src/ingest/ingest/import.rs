@@ -37,7 +37,7 @@ use crate::block::integrity::checksums::verify_file;
 use crate::block::{BlockReader, StoredFile, StoredKind, Version};
 use crate::error::{Error, Kind};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
-use crate::meta::{TableEditor, TableView, protocol};
+use crate::meta::{TableEditor, TableView};
 use crate::model::time::{DAY_MS, WINDOW_MS, window_start};
 use crate::model::{BlockName, Epoch, TenantId, TimeRange};
 use crate::store::catalog::delete::FINISHED_APP_ID;
@@ -82,11 +82,8 @@ pub struct RegistrationReply {
     #[serde(flatten)]
     pub registration: Registration,
     /// The oldest timestamp that is kept of a series: the first selector that matches decides, and `None` matches all.
-    /// Earlier releases do not send it.
-    #[serde(default)]
     pub oldest_by_selector: Vec<(Option<String>, i64)>,
-    /// The level of the cluster, which decides the version of the blocks. Earlier releases do not send it.
-    #[serde(default)]
+    /// The level of the cluster, which decides the columns of rollups.
     pub protocol_level: u32,
 }
 
@@ -180,15 +177,8 @@ impl Importer<'_> {
         Err(overtaken(self.tenant))
     }
 
-    /// Locates a file, provided that its block belongs to the registration `open`, and that all nodes can read it.
-    fn locate(
-        &self,
-        view: &TableView,
-        open: Option<u64>,
-        block: &str,
-        kind: &str,
-        min_ts: i64,
-    ) -> Result<(DataFile, StoredKind), Error> {
+    /// Locates a file, provided that its block belongs to the registration `open`.
+    fn locate(&self, open: Option<u64>, block: &str, kind: &str, min_ts: i64) -> Result<(DataFile, StoredKind), Error> {
         let name = BlockName(block.into());
         let expected = open
             .map(|sequence| Ok::<_, Error>(BlockOrigin { app: self.app()?, sequence: sequence + 1, epoch: None }))
@@ -199,17 +189,11 @@ impl Importer<'_> {
             return Err(invalid(format!("block {block:?} does not belong to the open import {}: {hint}", self.id)));
         }
         let is_v2 = Version::of_stored(&name) == Version::V2;
-        if is_v2 {
-            view.state.require_level(protocol::BLOCK_VERSION_2)?;
-        }
         let stored_kind = parse_stored_kind(kind).filter(|parsed| {
             (is_v2 || parsed.data().is_some()) && stored_kind_name(resolution_of(kind), *parsed) == kind
         });
         let stored_kind = stored_kind.ok_or_else(|| invalid(format!("unknown kind of file {kind:?}")))?;
         let resolution = resolution_of(kind);
-        if resolution == HOURLY {
-            view.state.require_level(protocol::IMPORTED_ROLLUPS)?;
-        }
         Ok((DataFile::new(resolution, kind, period_start(resolution, min_ts), name), stored_kind))
     }
 
@@ -217,7 +201,7 @@ impl Importer<'_> {
     pub async fn upload(&self, (block, kind, min_ts): (&str, &str, i64), bytes: Bytes) -> Result<(), Error> {
         let view = self.editor.read_or_create(self.tenant).await?;
         let open = self.sequence(&view)?.filter(|sequence| sequence.is_multiple_of(2));
-        let (file, _) = self.locate(&view, open, block, kind, min_ts)?;
+        let (file, _) = self.locate(open, block, kind, min_ts)?;
         verify_file(&bytes, Version::of_stored(&file.block))
             .map_err(|reason| invalid(format!("uploaded file {}: {reason}; run the import again", file.relative())))?;
         self.editor.bucket.put(&file.key(view.table.dir()), bytes).await.map_err(to_error)
@@ -284,7 +268,7 @@ impl Importer<'_> {
         let (epoch, rank) = match heads {
             // A new cluster uses the epochs again that never flushed.
             Some(epoch) => (epoch.min(newest), Block::HEAD_SEQUENCE + 1),
-            None => (newest, sequence_after(&view.state, view.table.version()).unwrap_or(now.max(0).unsigned_abs())),
+            None => (newest, sequence_after(view.table.version())),
         };
         let resolution = block.files.first().map_or(RAW, |file| resolution_of(&file.kind));
         let (is_rollup, start) = (resolution == HOURLY, period_start(resolution, block.min_ts));
@@ -303,7 +287,7 @@ impl Importer<'_> {
             ..BlockTags::new(range, start, rank)
         };
         let entries = block.files.iter().map(|ImportedFile { kind, size, stats }| {
-            let (file, kind) = self.locate(view, Some(sequence), &block.name, kind, block.min_ts)?;
+            let (file, kind) = self.locate(Some(sequence), &block.name, kind, block.min_ts)?;
             let file_ref = StoredFile::new(kind, file.key(view.table.dir()), *size);
             Ok((AddFile { file, size: *size, modified_ms: now, stats: stats.clone(), tags: tags.clone() }, file_ref))
         });

@@ -22,7 +22,7 @@ use super::IngestError;
 use super::backfill::BACKLOG_LATENESS_MS;
 use super::backfill::{leader_max_lateness_ms, live_from, max_lateness_ms};
 use super::decode::{DecodeLimits, DecoderPool};
-use super::deltas::split::{MAX_POINT_AGE_MS, has_deltas, split_deltas};
+use super::deltas::split::{has_deltas, split_deltas};
 use super::duplicates::LookUp;
 use super::flush::flusher::Flusher;
 use super::flush::history::HistoryWriter;
@@ -147,7 +147,7 @@ impl Ingest {
         let class = RowClass { kind: self.row_kind(origin, tenant), priority: origin.priority() };
         if origin == Origin::Otlp && has_deltas(batch) {
             self.store_with_deltas((tenant, class.kind), batch, now, outcome).boxed().await?;
-        } else if self.checks_lateness() && oldest < live_from(now, limits) {
+        } else if oldest < live_from(now, limits) {
             self.backfill((tenant, class), batch, now, outcome).boxed().await?;
         } else {
             let rows = if is_unlimited { Rows::Unlimited(class) } else { Rows::Plain(class) };
@@ -169,10 +169,7 @@ impl Ingest {
     /// Tells the shards whether to send the samples on, and whether to check their senders.
     fn row_kind(&self, origin: Origin, tenant: &TenantId) -> RowKind {
         // A drill queues nothing, or its results would be sent after a promotion.
-        let may_send = || {
-            let state = self.distributor.context.views.current();
-            state.protocol_level() >= protocol::OUTBOX && state.withheld(tenant).is_none()
-        };
+        let may_send = || self.distributor.context.views.current().withheld(tenant).is_none();
         let checks_senders = origin == Origin::Otlp && self.tells_senders_apart();
         match self.config.sent_of(tenant).filter(|_| may_send()) {
             Some(_) if matches!(origin, Origin::Scrape | Origin::TargetState | Origin::Rule) => RowKind::OwnSamples,
@@ -192,15 +189,9 @@ impl Ingest {
         now: i64,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
-        self.distributor.context.views.current().require_level(protocol::DELTAS).map_err(IngestError::Meta)?;
         let earlier_rejections = outcome.rejected.total();
-        let (kind, max_age_ms) = match self.distributor.context.views.current().protocol_level() {
-            protocol::TIMED_DELTAS.. => {
-                let kind = if sample_kind.is_sent_on() { RowKind::MirroredDeltas } else { RowKind::TimedDeltas };
-                (kind, max_lateness_ms(&self.config.limits_of(tenant)).min(MAX_DELTA_AGE_MS))
-            }
-            _ => (RowKind::Deltas, MAX_POINT_AGE_MS),
-        };
+        let kind = if sample_kind.is_sent_on() { RowKind::MirroredDeltas } else { RowKind::TimedDeltas };
+        let max_age_ms = max_lateness_ms(&self.config.limits_of(tenant)).min(MAX_DELTA_AGE_MS);
         let (mut samples, deltas) = split_deltas(batch, (now, max_age_ms), &mut outcome.rejected);
         if outcome.rejected.total() > earlier_rejections && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
@@ -221,23 +212,11 @@ impl Ingest {
         (limits.has_retention() && time().is_some_and(|time| time.is_trusted(now))).then_some(now)
     }
 
-    /// Whether the node that receives a request checks its lateness. Until all nodes support that, only the shards
-    /// check it. The same protocol level also enables series quotas.
-    pub(super) fn checks_lateness(&self) -> bool {
-        self.distributor.context.views.current().protocol_level() >= protocol::LATENESS
-    }
-
     /// The tenant's out-of-order window, if it is shorter than [`max_lateness_ms`]. It then applies only to samples
     /// that are out of order within their series.
     pub(super) fn series_out_of_order_ms(&self, limits: &Limits) -> Option<i64> {
         let window = limits.out_of_order_time_window.as_millis() as i64;
-        (self.checks_lateness() && window < max_lateness_ms(limits)).then_some(window)
-    }
-
-    /// The tenant's series limit: cluster-wide, or this node's share until all nodes support series quotas.
-    pub(super) fn series_limit(&self, limits: &Limits) -> u64 {
-        let limit = limits.max_global_series_per_user;
-        if self.checks_lateness() { limit } else { self.distributor.context.share_of(limit) }
+        (window < max_lateness_ms(limits)).then_some(window)
     }
 
     /// Whether the tenant has more than `room` series left below `limit`.
@@ -320,18 +299,14 @@ impl Ingest {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let limits = &*self.config.limits_of(tenant);
-        let out_of_order_ms = match self.checks_lateness() {
-            true => leader_max_lateness_ms(limits),
-            false => limits.out_of_order_time_window.as_millis() as i64,
-        };
         let room = self.room_for_series(batch);
         let request = IngestRequest {
             tenant,
             batch,
-            out_of_order_ms,
+            out_of_order_ms: leader_max_lateness_ms(limits),
             budget: &self.budgets.of(tenant),
-            series_limit: self.series_limit(limits),
-            quotas: self.checks_lateness().then_some(&self.quotas),
+            series_limit: limits.max_global_series_per_user,
+            quotas: Some(&self.quotas),
             accepts_new_series: room.is_some(),
             series_out_of_order_ms: self.series_out_of_order_ms(limits),
         };
@@ -341,7 +316,7 @@ impl Ingest {
             Rows::Backlog(class) | Rows::Unlimited(class) => {
                 let request = match kind {
                     Rows::Backlog(_) => {
-                        IngestRequest { out_of_order_ms: out_of_order_ms.max(BACKLOG_LATENESS_MS), ..request }
+                        IngestRequest { out_of_order_ms: request.out_of_order_ms.max(BACKLOG_LATENESS_MS), ..request }
                     }
                     _ => IngestRequest { series_limit: IngestRequest::UNLIMITED, ..request },
                 };

@@ -10,16 +10,15 @@ use super::IngestError;
 use super::backfill::oldest_in_heads;
 use super::flush::flusher::Flusher;
 use crate::meta::upgrade::schema_for;
-use crate::meta::{Command, Commit, MetaReply, State, protocol};
+use crate::meta::{Command, Commit, MetaReply, State};
 use crate::model::TenantId;
 
-/// Above any time in milliseconds, which is the sequence number at earlier protocol levels.
+/// Above any time in milliseconds, which is the sequence number in the tables of earlier releases.
 const FIRST_SEQUENCE: u64 = 1 << 48;
 
-/// The sequence number of blocks that are committed on condition that their table is still at `version`. `None` while
-/// some nodes use the time instead.
-pub fn sequence_after(state: &State, version: Option<u64>) -> Option<u64> {
-    (state.protocol_level() >= protocol::RANK_BY_VERSION).then_some(FIRST_SEQUENCE + version.map_or(0, |v| v + 1))
+/// The sequence number of blocks that are committed on condition that their table is still at `version`.
+pub fn sequence_after(version: Option<u64>) -> u64 {
+    FIRST_SEQUENCE + version.map_or(0, |v| v + 1)
 }
 
 fn newest_imported_app_id(tenant: &TenantId) -> String {

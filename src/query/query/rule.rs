@@ -1,6 +1,6 @@
 //! Marks the queries of live rules. They have permits and memory of their own, and give up on an unavailable bucket.
 //!
-//! *Invariants:* the mark follows a query to its thread and to the nodes that it asks. Earlier releases ignore it.
+//! *Invariants:* the mark follows a query to its thread and to the nodes that it asks.
 //!
 //! *Not here:* the permits (`query::jobs::permits`), the memory (`query::jobs::budget`), the bucket
 //! (`storage::bucket_probe`).

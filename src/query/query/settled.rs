@@ -17,7 +17,6 @@ use super::storage::heads::{HeadRead, LocalShards};
 use crate::error::{Error, Kind};
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::backfill::{leader_max_lateness_ms, oldest_in_heads};
-use crate::meta::protocol;
 use crate::model::{Matcher, TenantId};
 
 /// Changes whenever a tenant's settled samples may have changed.
@@ -91,8 +90,7 @@ impl Querier {
         let until = marks().map(|mark| mark.map_or(i64::MIN, |mark| mark.t.saturating_sub(1))).fold(until, i64::min);
         let watermarks = Xxh3Builder::new().hash_one(marks().map(|mark| Some(mark?.since)).collect::<Vec<_>>());
         // Samples before `oldest_in_heads` are history, which changes the table's history version or a watermark.
-        let enforces_lateness = self.meta.current().protocol_level() >= protocol::LATENESS;
-        let until = if enforces_lateness { until.max(oldest_in_heads(now) - 1) } else { until };
+        let until = until.max(oldest_in_heads(now) - 1);
         let epoch = heads.iter().map(HeadRead::epoch).max().unwrap_or_default();
         let shards_without_tenant = heads.len() - newest_per_head().count();
         let head_deletes = heads.iter().map(|head| head.last_delete).sum();

@@ -45,7 +45,7 @@ impl Lane {
 
 impl PeerRegistry {
     pub(super) fn interceptor(&self, node: NodeId, lane: Lane) -> IdentityInterceptor {
-        let mut interceptor = IdentityInterceptor::of(self.me.as_ref(), Some(node));
+        let mut interceptor = IdentityInterceptor::of(self.me.as_ref(), Some(self.recipient(node)));
         if lane == Lane::Control {
             interceptor.0.push((LANE, MetadataValue::from_static("control")));
         }

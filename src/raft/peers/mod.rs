@@ -21,6 +21,7 @@ mod exchange;
 mod health;
 mod lanes;
 mod links;
+mod old_members;
 pub mod probes;
 pub mod recovery;
 mod relay;
@@ -32,7 +33,7 @@ mod timing;
 pub mod tls;
 mod upkeep;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::error::Error as _;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -164,6 +165,8 @@ struct PeerRegistry {
     health: Arc<health::PublishedHealth>,
     scrape_service: Option<Weak<dyn scrape::ScrapeService>>,
     recovery_service: Option<Weak<dyn recovery::RecoveryService>>,
+    /// The members that must show that they run this release.
+    old_members: BTreeSet<NodeId>,
     /// For each node whose link is cut, the node that relays to it.
     relays: HashMap<NodeId, NodeId>,
     /// The connections on which this node relays.
@@ -339,19 +342,25 @@ impl Peers {
     /// Checks that a request is addressed to this cluster and node.
     pub fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let Some(me) = self.me() else { return Err(Status::unavailable("this node is still starting")) };
-        let value = |key| metadata.get(key).and_then(|v: &MetadataValue<Ascii>| v.to_str().ok());
+        let value = |key| text_of(metadata, key);
         if value(CLUSTER) != Some(&me.cluster) {
             let cluster = value(CLUSTER).unwrap_or("none");
             return Err(Status::failed_precondition(format!("this node is in cluster {}, not {cluster}", me.cluster)));
         }
         match value(TO) {
-            Some(to) if to == me.node.0.to_string() => Ok(()),
+            Some(to) if to == me.node.to_string() || to == old_members::with_release(me.node) => {
+                self.check_sender(metadata)
+            }
             to => {
                 let to = to.unwrap_or("none");
                 Err(Status::failed_precondition(format!("this is node {}, not node {to}", me.node)))
             }
         }
     }
+}
+
+fn text_of<'a>(metadata: &'a MetadataMap, key: &str) -> Option<&'a str> {
+    metadata.get(key)?.to_str().ok()
 }
 
 /// For `map_err`: attributes a gRPC status to `node`.
@@ -419,16 +428,17 @@ fn client_over(channel: PeerChannel, interceptor: IdentityInterceptor) -> Client
     client.max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
 }
 
-/// Adds the cluster, sender and recipient to the metadata of every request.
+/// Adds the cluster, sender, recipient and release to the metadata of every request.
 #[derive(Clone, Default)]
 pub struct IdentityInterceptor(Vec<(&'static str, MetadataValue<Ascii>)>);
 
 impl IdentityInterceptor {
-    fn of(me: Option<&Identity>, to: Option<NodeId>) -> Self {
+    fn of(me: Option<&Identity>, to: Option<String>) -> Self {
         let cluster = me.and_then(|me| Some((CLUSTER, me.cluster.parse().ok()?)));
         let from = me.map(|me| (FROM, me.node.0.into()));
-        let to = to.map(|to| (TO, to.0.into()));
-        Self([cluster, from, to].into_iter().flatten().collect())
+        let to = to.and_then(|to| Some((TO, to.parse().ok()?)));
+        let release = Some((old_members::RELEASE, MetadataValue::from_static(old_members::THIS_RELEASE)));
+        Self([cluster, from, to, release].into_iter().flatten().collect())
     }
 }
 
@@ -464,7 +474,7 @@ mod tests {
         let with_identity = |cluster: &str, to: u64| {
             let from = Identity { cluster: cluster.into(), node: NodeId(1) };
             let with_identity = tonic::service::Interceptor::call(
-                &mut IdentityInterceptor::of(Some(&from), Some(NodeId(to))),
+                &mut IdentityInterceptor::of(Some(&from), Some(to.to_string())),
                 Request::new(()),
             );
             with_identity.unwrap().metadata().clone()

@@ -3,8 +3,7 @@
 //! *Flow:* when probes of a node are lost, this node pings it directly and through others. If only a relay gets
 //! through, all requests take that way until the link has worked for a while.
 //!
-//! *Invariants:* a request is relayed at most once, only within its cluster, and only to the address of a member. An
-//! earlier release refuses to relay, as it refuses any request for another node.
+//! *Invariants:* a request is relayed at most once, only within its cluster, and only to the address of a member.
 //!
 //! *Not here:* probes (`probes`).
 
@@ -171,7 +170,7 @@ mod tests {
         peers.identify(Identity { cluster: cluster.into(), node: NodeId(id) });
         let (address, me) = (listener.local_addr().unwrap().to_string(), peers.clone());
         let ping = tower::service_fn(move |ping: tonic::Request<PingRequest>| {
-            std::future::ready(me.check(ping.metadata()).map(|()| tonic::Response::new(PingReply {})))
+            std::future::ready(me.check(ping.metadata()).map(|()| tonic::Response::new(PingReply::default())))
         });
         let service = tower::service_fn(move |request: http::Request<Body>| {
             let (mut grpc, ping) = (tonic::server::Grpc::new(tonic_prost::ProstCodec::default()), ping.clone());

@@ -1,4 +1,4 @@
-//! Requests for the figures that status pages and findings need of other nodes. Nodes of earlier releases refuse them.
+//! Requests for the figures that status pages and findings need of other nodes.
 
 use std::time::Duration;
 

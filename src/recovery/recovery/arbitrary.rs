@@ -8,7 +8,6 @@ use prost::Message;
 
 use super::objects::{Object, chain, next_index};
 use super::settings::read_group;
-use crate::block::Version;
 use crate::head::{BagReader, Head, HeadReader};
 use crate::ingest::flush::blocks::encode_window;
 use crate::ingest::shard::drop::{decode_saved, saved_entry};
@@ -46,7 +45,7 @@ pub fn read_arbitrary_trash(data: &[u8]) -> bool {
         return false;
     }
     for window in reader.into_windows(&TenantId::anonymous()) {
-        let Ok(blocks) = encode_window(Version::V2, window, || BlockName::of_trash(1, 0)) else { return false };
+        let Ok(blocks) = encode_window(window, || BlockName::of_trash(1, 0)) else { return false };
         assert!(blocks.iter().all(|block| block.min_ts <= block.max_ts));
     }
     true

@@ -244,12 +244,12 @@ impl Recovery {
         heads: Option<Epoch>,
         windows: Windows,
     ) -> Result<u64, Error> {
-        let (version, mut imported) = (self.ingest.flusher.block_version(), Vec::new());
+        let mut imported = Vec::new();
         for window in windows {
             let Some(sequence) = sequence else { break };
             let (id, mut parts) = (importer.id.to_owned(), imported.len()..);
             let next_name = move || BlockName::of_import(&id, sequence, parts.next().unwrap_or_default());
-            let encode = move || encode_window(version, window, next_name).map_err(io::Error::other);
+            let encode = move || encode_window(window, next_name).map_err(io::Error::other);
             for block in compute("encode a window".into(), encode).await? {
                 let (name, mut files) = (block.stored_name.to_string(), Vec::new());
                 for file in block.files {

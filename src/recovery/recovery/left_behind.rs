@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::Recovery;
 use super::objects::{Listing, Object, Source};
 use crate::error::Error;
-use crate::meta::{META, protocol};
+use crate::meta::META;
 use crate::problems::Problem;
 use crate::problems::kinds::LOST_IN_RECOVERY;
 use crate::raft::GroupId;
@@ -35,18 +35,13 @@ impl Source {
 }
 
 impl Recovery {
-    fn counts_losses(&self) -> bool {
-        self.meta().views.current().protocol_level() >= protocol::COUNTED_LOSSES
-    }
-
-    /// 0 while an earlier release may replay the archive, which would never remove the count.
     pub(super) fn firing_alerts(&self) -> u64 {
-        if self.counts_losses() { self.alerting.state.firing_alerts(self.meta().clock.now_ms()) } else { 0 }
+        self.alerting.state.firing_alerts(self.meta().clock.now_ms())
     }
 
     /// `count` is the firing alerts of the alerting group, or the waiting samples of a shard.
     pub(super) async fn count_loss(&self, group: GroupId, count: u64) -> Result<(), Error> {
-        if count > 0 && self.counts_losses() {
+        if count > 0 {
             let source = self.source.sibling("lost");
             source.write(group, Object::Lost { count }, ()).await?;
             self.report_losses(&source, &source.list().await?);

@@ -14,7 +14,7 @@ use crate::compact::{removes, times_of};
 use crate::error::{Error, Kind};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
 use crate::meta::upgrade::schema_for;
-use crate::meta::{State, Table, TableView, protocol};
+use crate::meta::{State, Table, TableView};
 use crate::model::{TenantId, TimeRanges};
 use crate::store::catalog::actions::table_lines;
 use crate::store::catalog::{Block, BlockTags, TableChange, TableSnapshot, checkpoint, history, log};
@@ -39,7 +39,6 @@ impl Recovery {
         for _ in 0..MAX_ATTEMPTS {
             self.meta().barrier().await.map_err(to_error)?;
             let state = self.meta().views.current();
-            state.require_level(protocol::RECOVERY)?;
             let record = state.tables.get(tenant).ok_or_else(|| no_table(tenant))?;
             let (dir, version) = (record.dir(tenant), record.version.ok_or_else(|| no_table(tenant))?);
             let table = match self.editor.tables.read(&dir, version, &|version| record.pending_at(version)).await {

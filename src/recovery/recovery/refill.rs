@@ -27,8 +27,8 @@ use crate::env::crash;
 use crate::error::{Error, HasKind, Kind};
 use crate::ingest::import::{ImportedBlock, Importer};
 use crate::ingest::precedence::{raise_newest_imported, sequence_after};
+use crate::meta::TableView;
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
-use crate::meta::{TableView, protocol};
 use crate::model::cold::{CollectTree, Tree};
 use crate::model::time::format_time;
 use crate::model::{TenantId, TimeRange, TimeRanges};
@@ -80,7 +80,7 @@ pub struct RefillPlan {
     pub has_blocks: bool,
     pub has_deletes: bool,
     pub warning: Option<String>,
-    /// `None` from a node of an earlier release.
+    /// `None` from a node of 0.3.0.
     pub target: Option<RestoreTarget>,
 }
 
@@ -143,7 +143,7 @@ impl Recovery {
     #[metrolith_macros::boxed]
     pub async fn must_compare(&self, run: &Run, blocks: &[ImportedBlock]) -> Result<bool, Error> {
         let has_limit = self.ingest.config.limits_of(&run.tenant).retention_size.0 > 0;
-        if !has_limit || blocks.is_empty() || self.meta().views.current().protocol_level() < protocol::RECOVERY {
+        if !has_limit || blocks.is_empty() {
             return Ok(false);
         }
         let times = TimeRanges::from_iter(blocks.iter().map(|block| TimeRange::new(block.min_ts, block.max_ts)));
@@ -166,7 +166,6 @@ impl Recovery {
     ) -> Result<Effect, Error> {
         let importer = Importer { ingest: &self.ingest, editor: &self.editor, tenant: &run.tenant, id };
         let (view, mut effect) = (self.editor.read_or_create(&run.tenant).await?, Effect::default());
-        view.state.require_level(protocol::RECOVERY)?;
         let blocks = blocks_of(view.table.dir(), &importer.uncommitted(&view, blocks)?);
         let version = blocks.first().map_or(0, |block| block.tags.deletes_applied);
         self.refill(run, &Sources { blocks, within: Vec::new(), version }, &mut effect).await?;
@@ -271,11 +270,10 @@ impl Recovery {
             {
                 return Ok(false);
             }
-            let now = self.ingest.clock.now_ms().unsigned_abs();
             for add in &mut change.adds {
                 // Without an epoch, a rollup makes a running job of the compactor on its day start over.
                 add.tags.epoch = (add.file.resolution == RAW).then_some(view.state.shard_map.epoch);
-                add.tags.sequence = sequence_after(&view.state, view.table.version()).unwrap_or(now);
+                add.tags.sequence = sequence_after(view.table.version());
                 add.tags.is_rolled_up = add.file.resolution == RAW && add.tags.samples == 0;
             }
             if self.editor.commit_if_unchanged(&view, (app.clone(), import_sequence(compared)), &change).await? {

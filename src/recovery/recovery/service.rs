@@ -1,6 +1,6 @@
 //! A node's part in the archive: its state, and the requests of other nodes.
 //!
-//! *Invariants:* a node runs one round of each kind at a time, and none below protocol level 12.
+//! *Invariants:* a node runs one round of each kind at a time.
 //!
 //! *Not here:* the rounds (`archiver`, `replay`), acting on an impairment (`node::fitness`).
 
@@ -19,7 +19,7 @@ use crate::alerting;
 use crate::alerting::ruler::group_task::RulerContext;
 use crate::error::{Error, Kind};
 use crate::ingest::Ingest;
-use crate::meta::{self, TableEditor, protocol};
+use crate::meta::{self, TableEditor};
 use crate::model::NodeId;
 use crate::peers::recovery::RecoveryService;
 use crate::problems::Register;
@@ -98,9 +98,8 @@ impl Recovery {
         &self.editor.meta
     }
 
-    /// An earlier release would neither continue the archive nor remove deleted samples from it.
     pub(super) fn is_active(&self) -> bool {
-        self.meta().views.current().protocol_level() >= protocol::RECOVERY && !self.editor.bucket.is_read_only()
+        !self.editor.bucket.is_read_only()
     }
 
     /// Reads the file each time, so that the key can be changed.

@@ -51,12 +51,12 @@ impl Recovery {
             let reads = Vec::from_iter(keys.iter().map(|key| bucket.get(key)));
             let contents = try_join_all(reads).await.map_err(to_error)?;
             let bags: Vec<(Path, Bytes)> = keys.iter().cloned().zip(contents).collect();
-            let (tenant, format, version) = (dir.tenant().clone(), self.ingest.flusher.block_version(), delete.version);
+            let (tenant, version) = (dir.tenant().clone(), delete.version);
             let encode = move || {
                 let (mut parts, mut blocks) = (count.., Vec::new());
                 for window in read(bags)?.into_windows(&tenant) {
                     let next_name = || BlockName::of_trash(version, parts.next().unwrap_or_default());
-                    blocks.extend(encode_window(format, window, next_name).map_err(io::Error::other)?);
+                    blocks.extend(encode_window(window, next_name).map_err(io::Error::other)?);
                 }
                 Ok(blocks)
             };

@@ -31,8 +31,8 @@ use crate::error::{Error, Kind};
 use crate::ingest::backfill::oldest_in_heads;
 use crate::ingest::delete::DeleteRequest;
 use crate::ingest::import::oldest_open_import;
+use crate::meta::TableView;
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
-use crate::meta::{TableView, protocol};
 use crate::model::cold::{ColdSort, Tree};
 use crate::model::time::format_time;
 use crate::model::{TenantId, TimeRange, TimeRanges};
@@ -159,7 +159,6 @@ impl Recovery {
         let writable = TimeRange::new(oldest_in_heads(self.ingest.clock.now_ms()), i64::MAX);
         let open: TimeRanges = run.compactor.unflushed.of(tenant).await?.iter().chain([writable]).collect();
         let view = self.editor.read(tenant).await?.ok_or_else(|| no_table(tenant))?;
-        view.state.require_level(protocol::RECOVERY)?;
         let (log, retention) = (self.undoable_commits(&view, 0).await?, retention_id(&limits));
         let mut undone = BTreeSet::of(log.iter().filter_map(|commit| commit.transaction(UNDONE_DELETE)));
         let removal = match delete {

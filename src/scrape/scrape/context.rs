@@ -26,7 +26,6 @@ use crate::env::Clock;
 use crate::ingest::Ingest;
 use crate::ingest::stranded::StrandedHead;
 use crate::memory::Memory;
-use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 use crate::proto::scrape::{Request, request};
 
@@ -94,11 +93,6 @@ impl Context {
 
     pub(super) fn is_alone(&self) -> bool {
         self.client.meta.views.current().nodes.len() == 1
-    }
-
-    /// Whether there are other nodes, and all of them understand what this one announces of its reach.
-    pub(super) fn shares_reach(&self) -> bool {
-        !self.is_alone() && self.client.meta.views.current().protocol_level() >= protocol::REACH
     }
 
     /// The monotonic time since which this node has been in contact, if it is now.

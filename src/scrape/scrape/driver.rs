@@ -28,7 +28,7 @@ use crate::config::discovery::SourceConfig;
 use crate::env::clock::until_next;
 use crate::env::long_work;
 use crate::env::work::{SpawnBoxed, reap};
-use crate::meta::{NodeStatus, drill, protocol};
+use crate::meta::{NodeStatus, drill};
 use crate::proto::scrape::ListName;
 
 /// The least and the most time between two looks at the replicated state, which may change all the time.
@@ -162,7 +162,7 @@ impl Driver {
         if context.liveness.is_on_its_own() && now >= lost_at + STRANDED_AFTER {
             self.stranded_until = now + meta.deadline(RETURN_TIME);
         }
-        now < self.stranded_until && meta.views.current().protocol_level() >= protocol::SCRAPING
+        now < self.stranded_until
     }
 
     /// Collects what the node cannot reach, for its next announcement.
@@ -173,7 +173,10 @@ impl Driver {
         }
         self.next_survey = now + ANNOUNCE_INTERVAL / 2;
         (self.jobs.stand_ins, self.jobs.source_ranks) = Default::default();
-        let pools = if manager.context.shares_reach() { manager.pools.lock().clone() } else { return };
+        if manager.context.is_alone() {
+            return;
+        }
+        let pools = manager.pools.lock().clone();
         for pool in pools.values() {
             self.jobs.stand_ins.extend(&pool.state.lock().stand_ins);
             self.jobs.source_ranks.extend(pool.spec.borrow().lists.iter().filter_map(|live| live.rank()));
@@ -190,7 +193,7 @@ impl Driver {
         if *recorded.get(&context.me).cloned().unwrap_or_default() == self.jobs {
             return true;
         }
-        if now < self.next_announcement || meta.protocol_level() < protocol::SCRAPING {
+        if now < self.next_announcement {
             return false;
         }
         self.next_announcement = now + ANNOUNCE_INTERVAL;

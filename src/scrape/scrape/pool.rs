@@ -190,7 +190,7 @@ impl PoolTask {
         if !self.removed.is_empty() {
             self.removed.mark_due(&self.context, &self.key, &mut self.tasks);
         }
-        if !self.key.is_internal && self.context.shares_reach() && self.context.contact_since().is_some() {
+        if !self.key.is_internal && !self.context.is_alone() && self.context.contact_since().is_some() {
             self.find_stand_ins();
         }
     }

@@ -7,7 +7,6 @@ use super::loopback::{is_on_loopback, spans_machines};
 use super::members::PoolKey;
 use super::pool::Pool;
 use super::target_set::TargetSet;
-use crate::meta::protocol;
 use crate::model::NodeId;
 use crate::problems::{DEFAULT_HOLD, Problem, kinds};
 
@@ -40,9 +39,7 @@ pub(super) fn of_job(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<Probl
 pub(super) fn problems_of(context: &Context, key: &PoolKey, pool: &Pool) -> Vec<String> {
     let (members, targets, mut problems) = (context.members(), pool.targets(), Vec::new());
     let scrapers = members.scrapers(key);
-    if let Err(e) = context.client.meta.views.current().require_level(protocol::SCRAPING) {
-        problems.push(format!("scraping waits: {e}"));
-    } else if scrapers.is_empty() {
+    if scrapers.is_empty() {
         problems.push(
             "no node scrapes it yet: that needs a majority, and a node with this job and the role rule".to_owned(),
         );

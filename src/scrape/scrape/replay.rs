@@ -11,7 +11,6 @@ use crate::error::{HasKind, Kind};
 use crate::ingest::Origin;
 use crate::ingest::outcome::Reason;
 use crate::ingest::unstored::{DiskQueue, Record, Replay, Work};
-use crate::meta::protocol;
 use crate::model::TimeRange;
 use crate::model::labels::LabelBounds;
 
@@ -21,11 +20,9 @@ const DIRECTORY: &str = "queue";
 /// Runs until dropped, which is safe at any point.
 #[metrolith_macros::boxed]
 pub(super) async fn run(context: &Context) {
-    let (config, mut views) = (&context.ingest.config, context.client.meta.views.clone());
-    while config.read_only || views.current().protocol_level() < protocol::DISK_QUEUE {
-        if views.changed().await.is_none() {
-            return;
-        }
+    let config = &context.ingest.config;
+    if config.read_only {
+        return std::future::pending().await;
     }
     let unstored = context.ingest.stuck.unstored();
     DiskQueue::new(unstored, context.client.host.disk(), config.data_dir.join(DIRECTORY)).run(context).await;

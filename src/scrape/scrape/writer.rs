@@ -216,7 +216,7 @@ impl<'a> Writer<'a> {
             return Ok(());
         }
         let may_move = pending.scraped.status.is_unanswered
-            && context.shares_reach()
+            && !context.is_alone()
             && !self.target.is_local
             && !self.state.lock().is_down_for_all;
         match may_move {

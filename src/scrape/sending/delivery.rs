@@ -76,7 +76,7 @@ impl Delivery {
     }
 
     fn key(&self) -> &str {
-        self.queue.context.key_of(&self.to.config)
+        &self.to.config.key
     }
 
     /// Returns whether there may be more to do at once.
@@ -231,7 +231,7 @@ impl Delivery {
 }
 
 async fn given_up(queue: &LedQueue, to: &Destination, number: u64) {
-    let key = || queue.context.key_of(&to.config);
+    let key = || &to.config.key;
     while queue.read(|queue| queue.unsent(key()).any(|(waiting, _)| waiting == number)) {
         sleep(2 * POLL_INTERVAL).await;
     }

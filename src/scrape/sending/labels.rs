@@ -13,7 +13,6 @@ use tokio::time::{sleep, timeout};
 
 use super::queue::Context;
 use crate::alerting::messages::AnnounceLabels;
-use crate::meta::protocol;
 use crate::model::{Labels, NodeId};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -37,9 +36,6 @@ async fn agree(context: &Context, is_starting: bool) -> Result<Labels, String> {
         context.meta.barrier().await.map_err(|e| e.to_string())?;
     }
     let meta = context.meta.views.current();
-    if meta.protocol_level() < protocol::SHARED_LABELS {
-        return Ok(Labels::from_pairs(&labels));
-    }
     let recorded = alerting.state.read().external_labels.clone();
     let has_left = |node: &u64| *node < meta.next_node && !meta.has_node(NodeId(*node));
     let departed = Vec::from_iter(recorded.by_node.keys().copied().filter(has_left));

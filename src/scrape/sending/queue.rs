@@ -11,14 +11,14 @@ use super::destination::Destination;
 use super::spill::Spills;
 use crate::alerting::replicated::client::Client;
 use crate::config::LiveConfig;
-use crate::config::sending::{DestinationConfig, Sent};
+use crate::config::sending::Sent;
 use crate::env::LongLock;
 use crate::head::messages::update::Change;
 use crate::head::messages::{Queue, Span, Update};
 use crate::ingest::Shards;
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::outbox::update_entry;
-use crate::meta::{self, protocol};
+use crate::meta::{self};
 use crate::model::NodeId;
 use crate::query::Queries;
 use crate::store::Bucket;
@@ -38,12 +38,7 @@ pub struct Context {
     pub spill_turn: tokio::sync::Mutex<()>,
 }
 
-impl Context {
-    /// The key of a destination's position.
-    pub(super) fn key_of<'a>(&self, config: &'a DestinationConfig) -> &'a str {
-        if self.meta.views.current().protocol_level() >= protocol::POSITION_KEYS { &config.key } else { &config.name }
-    }
-}
+impl Context {}
 
 #[derive(Clone)]
 pub(super) struct LedQueue {
@@ -63,7 +58,7 @@ impl LedQueue {
 
     pub(super) fn entry(&self, change: Change) -> Bytes {
         let section = &self.context.config.reloaded().config.scraping.remote_write;
-        let destinations = Vec::from_iter(section.of(&self.tenant).map(|to| self.context.key_of(to).to_owned()));
+        let destinations = Vec::from_iter(section.of(&self.tenant).map(|to| to.key.clone()));
         update_entry(&Update {
             tenant: self.tenant.clone(),
             destinations,
@@ -80,9 +75,7 @@ impl LedQueue {
     pub(super) async fn give_up(&self, span: Span, reason: &str) -> Result<(), String> {
         let destinations = self.context.destinations.load_full();
         let lost = |queue: &Queue, to: &Destination| -> u64 {
-            let unsent = queue
-                .unsent(self.context.key_of(&to.config))
-                .filter(|(number, _)| (span.first..span.end).contains(number));
+            let unsent = queue.unsent(&to.config.key).filter(|(number, _)| (span.first..span.end).contains(number));
             unsent.map(|(_, parcel)| to.samples_in(parcel)).sum()
         };
         let own = destinations.iter().filter(|to| to.config.tenant == self.tenant);

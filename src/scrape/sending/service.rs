@@ -23,7 +23,7 @@ use super::{backlog, labels, metadata};
 use crate::env::LongLock;
 use crate::env::clock::until_next;
 use crate::env::work::spawn;
-use crate::meta::{drill, protocol};
+use crate::meta::drill;
 use crate::model::Labels;
 use crate::problems::{MAINTENANCE_FACTOR, Problem, Source};
 use crate::raft::GroupId;
@@ -150,7 +150,7 @@ impl Service {
             let (config, mut samples, mut lag_ms) = (&to.config, 0, 0);
             for queue in queues.iter().filter(|queue| queue.tenant == config.tenant) {
                 queue.read(|queue| {
-                    for (_, parcel) in queue.unsent(context.key_of(config)) {
+                    for (_, parcel) in queue.unsent(&config.key) {
                         (samples, lag_ms) = (samples + to.samples_in(parcel), lag_ms.max(queue.age_ms(parcel)));
                     }
                 });
@@ -158,21 +158,12 @@ impl Service {
             self.metrics.record_backlog(config, samples, lag_ms, context.meta.clock.now_ms());
             let is_behind = Duration::from_millis(lag_ms) > config.queue_config.batch_send_deadline + MAX_LAG;
             let cause = || to.recent_failure().unwrap_or_else(|| "it answers, but has not caught up".into());
-            let found = [
-                context
-                    .meta
-                    .views
-                    .current()
-                    .require_level(protocol::OUTBOX)
-                    .err()
-                    .map(|e| format!("gets nothing yet: {e}")),
-                is_behind.then(|| format!("is {} s behind: {}", lag_ms / 1000, cause())),
-            ];
+            let found = is_behind.then(|| format!("is {} s behind: {}", lag_ms / 1000, cause()));
             // The samples wait. Page well before the oldest are given up.
             let current = &context.config.reloaded().config;
             let hold = (MAINTENANCE_FACTOR * current.builtin_alerts_for).min(current.sending.max_backlog / 2);
             let hold = hold.max(current.builtin_alerts_for);
-            problems.extend(found.into_iter().flatten().map(|state| to.problem(&state).fires_after(hold)));
+            problems.extend(found.map(|state| to.problem(&state).fires_after(hold)));
         }
         problems
     }

@@ -15,9 +15,8 @@ use hashbrown::HashMap;
 use roaring::RoaringBitmap;
 
 use super::core::Head;
-use super::snapshot::{HeadSnapshot, SectionTag, SnapshotFormat, SnapshotSection, push_identity, push_samples};
+use super::snapshot::{HeadSnapshot, SectionTag, SnapshotSection, push_identity, push_samples};
 use super::symbols::SymbolWriter;
-use crate::codec::put_str;
 use crate::model::{SeriesId, TenantId};
 
 /// Limits how much a reader has to buffer, and how long an append waits for a slice.
@@ -31,19 +30,19 @@ pub struct Capture {
     preserved: HashMap<u32, (i64, SnapshotSection)>,
     /// The sections that follow the series.
     trailing: Vec<SnapshotSection>,
-    symbols: Option<SymbolWriter>,
+    symbols: SymbolWriter,
 }
 
 impl Capture {
-    pub fn begin(head: &Head, format: SnapshotFormat) -> Self {
+    pub fn begin(head: &Head) -> Self {
         let mut trailing = Vec::from_iter(head.totals_sections());
         trailing.push(SnapshotSection::new(SectionTag::End));
         Self {
-            ready: head.leading_sections(format),
+            ready: head.leading_sections(),
             pending: roaring::MultiOps::union(head.tenants.iter().map(|tenant| &tenant.index.all)),
             preserved: HashMap::new(),
             trailing,
-            symbols: format.has_symbols.then(|| SymbolWriter::new(head)),
+            symbols: SymbolWriter::new(head),
         }
     }
 
@@ -85,20 +84,13 @@ impl Capture {
     }
 
     fn encode_section(&mut self, head: &Head) {
-        let tag = if self.symbols.is_some() { SectionTag::SeriesWithSymbols } else { SectionTag::Series };
-        let (mut section, mut canonical, mut last_id) = (SnapshotSection::list(tag), String::new(), 0);
+        let (mut section, mut last_id) = (SnapshotSection::list(SectionTag::SeriesWithSymbols), 0);
         for id in self.pending.iter().take(SERIES_PER_SECTION) {
             let Some(series) = head.series_by_id(id) else { unreachable!("BUG: series {id} left during a capture") };
             let preserved = self.preserved.remove(&id);
             let last_t = preserved.as_ref().map_or(series.floats.last_t(), |(last_t, _)| *last_t);
-            push_identity(&mut section, (id, series.tenant), (series.hash, last_t), |out| match &mut self.symbols {
-                Some(symbols) => symbols.push_labels(out, head, series),
-                None => {
-                    canonical.clear();
-                    let list = head.labels.get(series.labels_at, series.label_count);
-                    head.tenants[series.tenant as usize].index.write_canonical(list, &mut canonical);
-                    put_str(out, &canonical);
-                }
+            push_identity(&mut section, (id, series.tenant), (series.hash, last_t), |out| {
+                self.symbols.push_labels(out, head, series)
             });
             match preserved {
                 Some((_, samples)) => section.append(samples),
@@ -114,11 +106,7 @@ impl Capture {
 impl Head {
     /// Captures the current state of the head.
     pub fn snapshot(&self) -> HeadSnapshot {
-        self.capture(SnapshotFormat::default())
-    }
-
-    pub(super) fn capture(&self, format: SnapshotFormat) -> HeadSnapshot {
-        let mut capture = Capture::begin(self, format);
+        let mut capture = Capture::begin(self);
         let slices = std::iter::from_fn(|| capture.next_slice(self));
         HeadSnapshot { sections: slices.flat_map(|slice| slice.sections).collect() }
     }

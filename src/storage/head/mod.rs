@@ -92,7 +92,6 @@ pub use restore::RestoreError;
 pub use select::Extract;
 pub use selected::HeadSeries;
 pub use snapshot::HeadSnapshot;
-pub use snapshot::SnapshotFormat;
 pub use totals::{DecodedTotals, DeltaSection, EncodedTotal, MAX_DELTA_AGE_MS};
 pub use trash::{BagId, BagReader};
 pub use window::{WindowInfo, WindowState};

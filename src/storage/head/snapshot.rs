@@ -50,14 +50,6 @@ pub(super) enum SectionTag {
     Bag = 16,
 }
 
-/// The sections that not every release reads.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct SnapshotFormat {
-    /// The recently retired series, on which replicas need not agree.
-    pub has_retired: bool,
-    pub has_symbols: bool,
-}
-
 /// One section: bytes, into which shared chunks are spliced.
 #[derive(Debug)]
 pub(super) struct SnapshotSection {
@@ -161,7 +153,7 @@ impl HeadSnapshot {
 
 impl Head {
     /// The sections that precede the series.
-    pub(super) fn leading_sections(&self, format: SnapshotFormat) -> Vec<SnapshotSection> {
+    pub(super) fn leading_sections(&self) -> Vec<SnapshotSection> {
         let mut sections = vec![self.head_section()];
         for tenant in &self.tenants {
             sections.push(tenant_section(tenant));
@@ -170,7 +162,7 @@ impl Head {
             if tenant.metadata.iter().any(|stored| stored.sent_ms != NO_TIME) {
                 sections.push(metadata_times_section(tenant));
             }
-            if format.has_retired && tenant.activity.retired.len() > 0 {
+            if tenant.activity.retired.len() > 0 {
                 sections.push(retired_section(tenant, self.minute));
             }
         }

@@ -12,7 +12,7 @@ use crate::model::{
     Columns, ExemplarRow, Histogram, Labels, MatchOp, Matcher, MetadataRow, MetricType, SampleRow, SampleSelection,
     SeriesId, Span, TenantId, TimeRange, stale_nan,
 };
-use metrolith_fixtures::golden::golden;
+use metrolith_fixtures::golden::{golden, released};
 
 const OOO_LIMIT_MS: i64 = 3_600_000;
 
@@ -53,7 +53,7 @@ fn read(series: HeadSeries) -> Columns {
 
 fn with_symbols(head: &Head) -> Vec<u8> {
     let mut bytes = Vec::new();
-    head.capture(SnapshotFormat { has_symbols: true, has_retired: false }).write(&mut bytes).unwrap();
+    head.snapshot().write(&mut bytes).unwrap();
     bytes
 }
 
@@ -608,9 +608,7 @@ fn all_rows(head: &Head) -> Vec<Vec<(i64, u64, bool, i64)>> {
 #[test]
 fn reads_snapshots_and_parts_of_the_previous_release() {
     let head = head_with_all_data_kinds();
-    let mut snapshot = Vec::new();
-    head.snapshot().write(&mut snapshot).unwrap();
-    let restored_head = Head::restore(&mut &golden("head_snapshot_1.bin", &snapshot)[..], 0).unwrap();
+    let restored_head = Head::restore(&mut &released("head_snapshot_1.bin")[..], 0).unwrap();
     restored_head.check_invariants();
     assert_eq!(all_rows(&restored_head), all_rows(&head));
     let part = HeadReader::new(&mut &head, &tenant())

@@ -34,8 +34,7 @@ use crate::config::Config;
 use crate::env::disk::{Disk, SimDisk};
 use crate::env::rng;
 use crate::error::Kind;
-use crate::meta::{Command, JoinDetails, protocol};
-use crate::model::{Labels, NodeId, TenantId};
+use crate::model::{Labels, TenantId};
 use crate::problems::kinds::RECEIVER_FAILING;
 pub use handover_tests::*;
 
@@ -348,26 +347,6 @@ pub async fn a_node_that_starts_alone_pages_from_its_disk() {
     assert_eq!(cluster.after(3).await, ["a"]);
     (1..=NODES).for_each(|node| cluster.crash(node, if node == 5 { 0 } else { 600 }));
     assert_eq!(cluster.after(17).await, [NO_MAJORITY[0], "w"]);
-}
-
-pub async fn alerts_are_refused_until_the_last_upgrade() {
-    let cluster = Cluster::start_with(Outside { is_off: true, ..Outside::default() }).await;
-    for (version, expected) in
-        [("0.1.0+level.10".to_owned(), Err(Kind::Unavailable)), (protocol::announced_version(), Ok(()))]
-    {
-        let details =
-            JoinDetails { node: NodeId(5), name: "n5".into(), grpc: "n5".into(), version, ..JoinDetails::default() };
-        cluster.world.process(1).unwrap().meta.propose(Command::Join(details)).await.unwrap();
-        sleep(LATENCY).await;
-        if std::mem::take(&mut cluster.outside.lock().is_off) {
-            // Otherwise the node restarts with a view from before the old version, and records the new level for good.
-            cluster.world.process(1).unwrap().meta.group.snapshot_now().await.unwrap();
-            cluster.crash(1, 0);
-            sleep(Duration::from_secs(2)).await;
-        }
-        assert_eq!(cluster.post(1, "a", HOUR_S).await, expected);
-    }
-    assert_eq!(cluster.after(5).await, ["a"]);
 }
 
 pub async fn an_alert_that_ends_while_muted_is_resolved_and_pages_when_it_returns() {

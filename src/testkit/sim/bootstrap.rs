@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Planted;
 use super::world::{EPOCH, NODES, REPLICAS, World};
 use crate::meta::rebuild::{RestoredBucket, restore};
 use crate::meta::{ClusterId, Command, Init, JoinDetails, META, MetaReply, Node, Placement, protocol, shard_group};
@@ -35,18 +34,12 @@ fn placement(group: GroupId, nodes: impl Iterator<Item = u64>) -> Placement {
 pub(super) async fn bootstrap(world: &Arc<World>) {
     let name = |node: u64| format!("n{node}");
     let zone = |node: u64| node.checked_rem(world.zones).map(|zone| format!("z{zone}")).unwrap_or_default();
-    let announced_version = protocol::announced_version();
-    let version = || match world.planted(Planted::JudgedByShards) {
-        // Announce no protocol level, like an old release in which each shard decides which samples are late.
-        true => protocol::release_of(&announced_version).to_owned(),
-        false => announced_version.clone(),
-    };
     let first = Node {
         id: NodeId(1),
         name: name(1),
         zone: zone(1),
         grpc: name(1),
-        version: version(),
+        version: protocol::announced_version(),
         meta_replica: Some(meta_replica(1)),
         ..Node::default()
     };
@@ -72,7 +65,7 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
             name: name(node),
             zone: zone(node),
             grpc: name(node),
-            version: version(),
+            version: protocol::announced_version(),
             meta_replica,
             ..JoinDetails::default()
         };

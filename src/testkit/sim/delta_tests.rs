@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::node::SimProcess;
 use super::workload::{select_series, tenant};
 use super::world::{NODES, World, has_compared_clocks, initial_groups};
-use super::{Options, Planted, bootstrap};
+use super::{Options, Planted};
 use crate::config::Config;
 use crate::env::{Rng, rng};
 use crate::error::{HasKind, Kind};
@@ -24,9 +24,9 @@ use crate::ingest::delete::DeleteRequest;
 use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::ingest::{IngestError, Origin};
 use crate::meta::placement::place_epoch;
-use crate::meta::{Command, JoinDetails, MetaReply, protocol, shard_group};
+use crate::meta::{Command, MetaReply, shard_group};
 use crate::model::delta::DeltaInterval;
-use crate::model::{BatchBuilder, Epoch, Labels, Matcher, NodeId, SampleRow, ShardId, TimeRange};
+use crate::model::{BatchBuilder, Epoch, Labels, Matcher, SampleRow, ShardId, TimeRange};
 use crate::raft::{GroupId, ReplicaId};
 
 /// Enough series to reach every shard.
@@ -169,9 +169,7 @@ async fn wait_until(is_reached: &dyn Fn() -> bool) {
 }
 
 pub async fn totals_stay_exact_through_each_kind_of_failure() {
-    // These nodes announce no protocol level.
-    let cluster = Cluster::start(true, Some(Planted::JudgedByShards), 0).await;
-    deltas_wait_for_the_last_node_of_a_rolling_upgrade(&cluster).await;
+    let cluster = Cluster::start(true, None, 0).await;
     Box::pin(a_minority_refuses_and_a_shard_that_took_its_part_sees_a_repeat(cluster.case("minority").await)).await;
     Box::pin(no_node_accepts_a_point_without_a_majority(cluster.case("no_majority").await)).await;
     Box::pin(a_paused_node_resumes_with_a_point_that_was_counted_meanwhile(cluster.case("pause").await)).await;
@@ -234,24 +232,6 @@ async fn all_nodes_restart_from_snapshot_and_log(cluster: Cluster) {
     (1..=NODES).for_each(|node| cluster.world.crash(node, true, SECOND / 10, "test"));
     wait_until(&|| (1..=NODES).all(|node| cluster.world.process(node).is_some())).await;
     cluster.assert_exact(2).await;
-}
-
-async fn deltas_wait_for_the_last_node_of_a_rolling_upgrade(cluster: &Cluster) {
-    for node in 1..=NODES {
-        let message = cluster.assert_unavailable(1, 0).await;
-        assert!(message.contains(&format!("n{node}")), "{message}");
-        assert_eq!(cluster.send(1, 0, 0, true).await.unwrap().samples, 1);
-        let join = JoinDetails {
-            node: NodeId(node),
-            name: format!("n{node}"),
-            grpc: format!("n{node}"),
-            version: protocol::announced_version(),
-            meta_replica: Some(bootstrap::meta_replica(node)),
-            ..JoinDetails::default()
-        };
-        cluster.propose(Command::Join(join)).await;
-    }
-    cluster.assert_exact(1).await;
 }
 
 pub async fn a_total_outlives_a_flush_but_not_a_delete_of_its_last_sample() {

@@ -86,8 +86,6 @@ pub enum Planted {
     CommitBeforeUpload,
     /// A new leader repeats, under another transaction id, flushes that its predecessor may have committed.
     DuplicateFlush,
-    /// Each shard decides independently which samples are late, as in an old release.
-    JudgedByShards,
     /// Rule results are written before they are decided.
     WrittenBeforeDecided,
     /// A rule group's new owner does not rewrite the results of the last decision.
@@ -104,13 +102,12 @@ pub enum Planted {
 
 impl Planted {
     /// Every planted mistake with its name.
-    pub const ALL: [(&str, Self); 12] = [
+    pub const ALL: [(&str, Self); 11] = [
         ("ack-before-sync", Self::AckBeforeSync),
         ("skipped-read-index", Self::SkippedReadIndex),
         ("vote-not-synced", Self::VoteNotSynced),
         ("commit-before-upload", Self::CommitBeforeUpload),
         ("duplicate-flush", Self::DuplicateFlush),
-        ("judged-by-shards", Self::JudgedByShards),
         ("written-before-decided", Self::WrittenBeforeDecided),
         ("not-written-again", Self::NotWrittenAgain),
         ("slots-by-own-clock", Self::SlotsByOwnClock),
@@ -268,8 +265,7 @@ pub async fn run(options: Options) -> SimOutcome {
     if world.has_expiring_client {
         tasks.push(tokio::spawn(expiring::run(world.clone())));
     }
-    // With `JudgedByShards`, nodes imitate a release that has no deletes.
-    let has_deletes = deleting::is_enabled(options.seed) && !world.planted(Planted::JudgedByShards);
+    let has_deletes = deleting::is_enabled(options.seed);
     if has_deletes || world.planted(Planted::DeleteSkipsHeads) {
         tasks.push(tokio::spawn(deleting::run(world.clone())));
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::scraping::{Cluster, INTERVAL_MS, addresses, job, static_job, wait};
 use super::workload::tenant;
 use super::world::NODES;
-use crate::meta::{Command, JoinDetails, NodeStatus, protocol};
+use crate::meta::{Command, NodeStatus};
 use crate::model::{NodeId, is_stale};
 use crate::raft::GroupId;
 use crate::scrape::scraper::FetchError;
@@ -206,28 +206,6 @@ pub async fn after_a_restart_of_all_nodes_the_series_are_read_back() {
     cluster.next_generation();
     wait(13).await;
     cluster.check(TARGETS, 1).await;
-}
-
-pub async fn scraping_waits_for_the_last_upgrade() {
-    let cluster = Cluster::without_jobs().await;
-    let announce = |version: String| {
-        Command::Join(JoinDetails {
-            node: NodeId(5),
-            name: "n5".into(),
-            grpc: "n5".into(),
-            version,
-            ..JoinDetails::default()
-        })
-    };
-    cluster.propose(announce("0.1.0+level.10".into())).await;
-    wait(1).await;
-    cluster.reload(static_job(TARGETS));
-    wait(3).await;
-    assert!(cluster.targets().await.warnings[0].ends_with("upgrade n5"));
-    assert_eq!(cluster.outside.lock().requests, 0);
-    cluster.propose(announce(protocol::announced_version())).await;
-    wait(9).await;
-    cluster.check(TARGETS, 0).await;
 }
 
 pub async fn removed_targets_and_jobs_go_stale_even_if_their_owner_dies() {

@@ -266,10 +266,9 @@ impl World {
         self.options.planted == Some(mistake)
     }
 
-    /// Whether rules run. They need clocks at normal speed. They also do not run with the planted mistake
-    /// `JudgedByShards`, which makes nodes imitate an old release without rules.
+    /// Whether rules run. They need clocks at normal speed.
     pub(super) fn has_rules(&self) -> bool {
-        self.compares_clocks && !self.planted(Planted::JudgedByShards)
+        self.compares_clocks
     }
 
     /// Waits for the clients' idle period to end.

@@ -15,7 +15,6 @@ use crate::alerting::messages::{OpenAlert, UpdateOpenAlerts};
 use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::open_alerts::{Destination, OpenAlertMap, OpenAlerts};
 use crate::error::Error;
-use crate::meta::protocol;
 
 /// The first and the longest wait for an update. It grows, or updates would never end on slow disks.
 const PROPOSAL_TIMEOUTS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(30)];
@@ -25,26 +24,29 @@ const MAX_CLOSED_PER_UPDATE: usize = 1024;
 
 pub(super) struct Ledger {
     client: Client,
-    local: Mutex<OpenAlerts>,
-    is_local: bool,
+    /// Takes the place of the alerting group's record.
+    local: Option<Mutex<OpenAlerts>>,
 }
 
 impl Ledger {
     pub(super) fn new(client: Client) -> Self {
-        Self { client, local: Mutex::default(), is_local: false }
+        Self { client, local: None }
     }
 
     /// A record that stays in this node's memory.
     pub(super) fn local(client: Client) -> Self {
-        Self { is_local: true, ..Self::new(client) }
+        Self { client, local: Some(Mutex::default()) }
     }
 
     pub(super) fn is_replicated(&self) -> bool {
-        !self.is_local && self.client.state.read().level >= protocol::ALERTING_SECTIONS
+        self.local.is_none()
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&OpenAlerts) -> T) -> T {
-        if self.is_replicated() { read(&self.client.state.read().open_alerts) } else { read(&self.local.lock()) }
+        match &self.local {
+            Some(local) => read(&local.lock()),
+            None => read(&self.client.state.read().open_alerts),
+        }
     }
 
     /// Drop the result before an update, which otherwise copies it.
@@ -68,8 +70,8 @@ impl Ledger {
 
     /// Waits for a majority, without which nothing may be sent anyway.
     async fn update(&self, update: UpdateOpenAlerts) {
-        if !self.is_replicated() {
-            self.local.lock().apply(update);
+        if let Some(local) = &self.local {
+            local.lock().apply(update);
             return;
         }
         let mut timeout = PROPOSAL_TIMEOUTS[0];

@@ -15,7 +15,6 @@ use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::command::RecordDelivery;
 use crate::alerting::replicated::definition::GroupKey;
 use crate::alerting::replicated::log::{Delivery, fingerprint};
-use crate::meta::protocol;
 
 /// Timeout of a proposal. It is short because the next batch of alerts waits for the proposal. On slow disks
 /// the entry still commits afterwards.
@@ -81,10 +80,7 @@ impl DeliveryRecorder {
     }
 }
 
-pub(super) async fn propose(client: &Client, mut reports: Vec<RecordDelivery>) {
-    if client.state.read().level < protocol::NAMED_DELIVERIES {
-        reports.iter_mut().for_each(|report| report.delivery.fingerprints = [].into());
-    }
+pub(super) async fn propose(client: &Client, reports: Vec<RecordDelivery>) {
     for response in join_all(reports.iter().map(|report| tokio::time::timeout(TIMEOUT, client.propose(report)))).await {
         // From the outside in: the timeout, the proposal, and the state machine's reply.
         if !matches!(response, Ok(Ok(Ok(())))) {

@@ -43,17 +43,15 @@ impl Client {
     }
 
     /// Waits briefly for the local replica. A node that has just started or joined does not have one yet. Returns `Ok`
-    /// if meta does not list the alerting group, and at once if it cannot create one because of outdated nodes.
+    /// if meta does not list the alerting group.
     pub async fn wait_for_replica(&self) -> Result<(), Error> {
         let started_at = self.meta.clock.monotonic();
         loop {
-            let state = self.meta.views.current();
-            let group_exists = state.groups.contains_key(&GroupId::ALERTING);
-            let is_expected = group_exists || state.protocol_level() >= meta::protocol::ALERTING;
+            let group_exists = self.meta.views.current().groups.contains_key(&GroupId::ALERTING);
             let has_timed_out = self.meta.clock.monotonic() - started_at >= self.deadline(START_TIMEOUT);
             match self.group_client() {
                 Err(e) if group_exists && has_timed_out => return Err(e),
-                Err(_) if is_expected && !has_timed_out => tokio::time::sleep(START_POLL_INTERVAL).await,
+                Err(_) if !has_timed_out => tokio::time::sleep(START_POLL_INTERVAL).await,
                 _ => return Ok(()),
             }
         }
@@ -62,8 +60,7 @@ impl Client {
     /// Returns a client of the alerting group. It reuses meta's client type, which forwards to any group's leader.
     fn group_client(&self) -> Result<meta::Client, Error> {
         let message = "this node has no replica of the alerting group yet: retry in a few seconds, as the group \
-                       starts after the node. If the error persists, check that all nodes run a release that \
-                       evaluates rules";
+                       starts after the node";
         let group = self.group().ok_or_else(|| Error::new(Kind::Unavailable, message))?;
         Ok(meta::Client { group, ..self.meta.clone() })
     }
@@ -77,7 +74,7 @@ impl Client {
     /// Makes sure that the next command is applied at the level that this node sees.
     async fn record_level(&self) -> Result<(), Error> {
         let level = self.meta.views.current().protocol_level();
-        if level < meta::protocol::ALERTING_SECTIONS || level <= self.state.read().level {
+        if level <= self.state.read().level {
             return Ok(());
         }
         let reply = self.send(&RaiseLevel { level }).await?;

@@ -21,7 +21,7 @@ use crate::rules::file::{AlertRule, GroupSpec, Rule, RuleKind};
 use crate::rules::inputs::RuleInputs;
 use crate::rules::schedule::{SlotGrid, steps};
 
-/// Flags of an encoded definition. Nodes below `protocol::ALERTING_SECTIONS` know only the first.
+/// Flags of an encoded definition.
 const IS_ALIGNED: u8 = 1;
 const HAS_OFFSET_FIELDS: u8 = 2;
 

@@ -185,7 +185,7 @@ mod tests {
             state.observe(ObserveReplica { replica, seen_ms: seen_s * 1000, arrived_ms, max_clusters: 1 }).unwrap()
         });
         assert_eq!(elected, [true, true, false, true, false, true, false]);
-        state.level = protocol::ELECTIONS_BY_SAMPLE_TIME;
+        state.level = protocol::OLDEST;
         state.elected.values_mut().for_each(|elected| elected.predecessor_until_ms = None);
         let bytes: Vec<u8> = snapshot::encode(&state).flatten().collect();
         assert_eq!(snapshot::decode(&bytes).unwrap().elected.values().next().unwrap().arrived_ms(), 43_000);

@@ -40,12 +40,11 @@ pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result
 mod tests {
     use super::*;
     use crate::alerting::replicated::{dispatch, snapshot};
-    use crate::meta::protocol;
     use metrolith_fixtures::golden::golden_list;
 
     #[test]
     fn only_an_edit_changes_the_labels_of_the_cluster() {
-        let (mut state, mut bytes) = (State { level: protocol::SHARED_LABELS, ..State::default() }, Vec::new());
+        let (mut state, mut bytes) = (State { level: 13, ..State::default() }, Vec::new());
         for (event, node, labels, departed, expected) in [
             ("the first node", 2, "dc=a host=2", None, "dc=a host=2"),
             ("a join", 1, "dc=a host=1", None, "dc=a host=2"),

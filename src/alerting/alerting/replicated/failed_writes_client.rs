@@ -9,7 +9,6 @@ use futures::future::BoxFuture;
 use super::client::Client;
 use crate::error::{Error, Kind};
 use crate::ingest::retries::{RequestId, SharedFailedWrites};
-use crate::meta::protocol;
 use crate::proto::ingest::FailedWrite;
 use crate::raft::GroupId;
 
@@ -17,7 +16,7 @@ impl SharedFailedWrites for Client {
     fn find(&self, request: RequestId) -> BoxFuture<'_, Result<Option<FailedWrite>, Error>> {
         Box::pin(async move {
             let has_group = self.meta.views.current().groups.contains_key(&GroupId::ALERTING);
-            if has_group && is_supported(self) {
+            if has_group {
                 self.wait_for_replica().await?;
                 self.barrier().await?;
             }
@@ -31,15 +30,11 @@ impl SharedFailedWrites for Client {
 
     fn share(&self, failed: FailedWrite) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            if self.knows(RequestId(failed.request)) || !is_supported(self) {
+            if self.knows(RequestId(failed.request)) {
                 return Ok(());
             }
             self.wait_for_replica().await?;
             self.propose(&failed).await?.map_err(|rejection| Error::new(Kind::Internal, rejection.to_string()))
         })
     }
-}
-
-fn is_supported(client: &Client) -> bool {
-    client.meta.views.current().protocol_level() >= protocol::ALERTING_SECTIONS
 }

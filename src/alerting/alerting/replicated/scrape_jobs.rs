@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_holds_the_jobs_of_the_nodes_that_still_have_some() {
-        let mut state = State { level: protocol::SCRAPING, ..State::default() };
+        let mut state = State { level: protocol::OLDEST, ..State::default() };
         let jobs = ScrapeJobs { digests: [("t/a".to_owned(), 7)].into(), ..ScrapeJobs::default() };
         let none = ScrapeJobs::default();
         for (node, jobs, departed) in [(1, &jobs, vec![]), (2, &jobs, vec![]), (3, &jobs, vec![]), (1, &none, vec![2])]

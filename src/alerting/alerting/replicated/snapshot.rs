@@ -1,6 +1,6 @@
 //! Snapshots of the alerting group (`format.md`).
 //!
-//! *Invariants:* a snapshot has the oldest version that can hold the state, so that older nodes can read it.
+//! *Invariants:* every version stays readable, and only the newest is written.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the encoding of a rule's state (`delta`).
 
@@ -21,44 +21,28 @@ use crate::alerting::messages::Sections;
 use crate::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{NodeId, TenantId};
 
+/// The first format. The next three each add one part at the end.
 const VERSION: u8 = 1;
-/// The snapshot format that adds incomplete decisions: a large decision arrives as several entries, its *parts*.
-/// Written only if there are such parts.
+/// Adds incomplete decisions: a large decision arrives as several entries, its *parts*.
 const VERSION_WITH_PARTS: u8 = 2;
-/// The format that also stores the elected replica of each HA pair of Prometheus servers. Written only if any replica
-/// is elected.
+/// Adds the elected replica of each HA pair of Prometheus servers.
 const VERSION_WITH_ELECTIONS: u8 = 3;
-/// The format that ends with [`Sections`], which later additions extend. Written once a level is recorded.
+/// Adds [`Sections`], which later additions extend.
 const VERSION_WITH_SECTIONS: u8 = 4;
 
 /// Encodes a snapshot one group at a time, because the whole state may be large.
 pub fn encode(state: &State) -> impl Iterator<Item = Vec<u8>> {
     let groups = state.groups.iter().map(|(key, group)| encode_group(key, group));
-    let version = version_of(state);
-    let count = (version >= VERSION_WITH_PARTS).then(|| {
-        let mut out = Vec::new();
-        put_varint(&mut out, state.parts.len() as u64);
-        out
-    });
+    let mut part_count = Vec::new();
+    put_varint(&mut part_count, state.parts.len() as u64);
     let parts = state.parts.iter().map(|(key, parts)| {
         let mut out = Vec::new();
         key.put(&mut out);
         parts.put(&mut out);
         out
     });
-    let elections = (version >= VERSION_WITH_ELECTIONS).then(|| encode_elections(state));
-    let sections = (version >= VERSION_WITH_SECTIONS).then(|| sections::collect(state).encode_to_vec());
-    iter::once(encode_header(state)).chain(groups).chain(count).chain(parts).chain(elections).chain(sections)
-}
-
-/// The oldest format version that can represent `state`, so that older nodes can still read it.
-fn version_of(state: &State) -> u8 {
-    match (state.elected.is_empty(), state.parts.is_empty()) {
-        _ if state.level > 0 => VERSION_WITH_SECTIONS,
-        (false, _) => VERSION_WITH_ELECTIONS,
-        (true, false) => VERSION_WITH_PARTS,
-        (true, true) => VERSION,
-    }
+    let end = [encode_elections(state), sections::collect(state).encode_to_vec()];
+    iter::once(encode_header(state)).chain(groups).chain([part_count]).chain(parts).chain(end)
 }
 
 fn encode_elections(state: &State) -> Vec<u8> {
@@ -73,7 +57,7 @@ fn encode_elections(state: &State) -> Vec<u8> {
 }
 
 fn encode_header(state: &State) -> Vec<u8> {
-    let mut out = vec![version_of(state)];
+    let mut out = vec![VERSION_WITH_SECTIONS];
     put_varint(&mut out, state.applied);
     put_varint(&mut out, state.nodes.len() as u64);
     for (node, pulse) in &state.nodes {

@@ -25,7 +25,7 @@ use crate::promql::exec::column::Sample;
 use crate::raft::StateMachine;
 use crate::rules::alert::{AlertState, AlertTimes};
 use crate::rules::file::{FileOptions, read};
-use metrolith_fixtures::golden::golden_list;
+use metrolith_fixtures::golden::{golden_list, released_list};
 
 mod settings;
 
@@ -196,6 +196,10 @@ fn a_renamed_group_inherits_its_alerts() {
     assert_eq!(golden_list("alerting_adopted_1.bin", &[&entry]), [entry]);
 }
 
+fn released_state(name: &str) -> super::state::State {
+    super::snapshot::decode(&released_list(name)[0]).unwrap()
+}
+
 #[test]
 fn elected_replicas_are_in_snapshots() {
     let mut fixture = Fixture::new(RULES);
@@ -206,11 +210,9 @@ fn elected_replicas_are_in_snapshots() {
     let entries = [observe("a", 1_000_000), observe("b", 1_040_000)];
     assert_eq!(entries.each_ref().map(|entry| fixture.run(entry)), [Ok(1), Ok(1)]);
     assert_eq!(*fixture.restored_from_snapshot().read(), *fixture.handle.read());
-    let mut snapshot = Vec::new();
-    fixture.machine.snapshot().unwrap()(&mut snapshot).unwrap();
     let entries = entries.map(|entry| entry.encode());
     assert_eq!(golden_list("alerting_elections_1.bin", &entries), entries);
-    assert_eq!(golden_list("alerting_snapshot_3.bin", &[&snapshot]), [snapshot]);
+    assert_eq!(released_state("alerting_snapshot_3.bin"), *fixture.handle.read());
 }
 
 #[test]
@@ -238,7 +240,7 @@ fn a_large_decision_is_applied_atomically_after_its_last_part() {
     new_parts[1..].iter().for_each(|part| fixture.run(part).unwrap());
     let entries = [new_parts[0].encode(), commit.encode()];
     assert_eq!(golden_list("alerting_parts_1.bin", &entries), entries);
-    assert_eq!(golden_list("alerting_snapshot_2.bin", &[&snapshot]), [snapshot]);
+    assert_eq!(released_state("alerting_snapshot_2.bin"), super::snapshot::decode(&snapshot).unwrap());
     fixture.run(&commit).unwrap();
     let decided = fixture.handle.group(&key).unwrap();
     assert_eq!(*decided, group.with_decision(at, fake_results(&group, at)));
@@ -382,14 +384,12 @@ fn entries_and_snapshots_of_earlier_releases_are_readable() {
     assert_eq!(fixture.run(&delete), Ok(1));
     fixture.run(&EvictNode { node: NodeId(1), last_pulse: 1 }).unwrap();
     fixture.run(&RecordDelivery { key: file_key.clone(), delivery: delivery(Some("no route to host")) }).unwrap();
-    let mut snapshot = Vec::new();
-    fixture.machine.snapshot().unwrap()(&mut snapshot).unwrap();
     let golden = golden_list("alerting_entries_1.bin", &fixture.entries);
     let handle = AlertingStateHandle::default();
     let mut machine = Machine::new(handle.clone());
     (1..).zip(&golden).for_each(|(index, entry)| drop(machine.apply(index, entry)));
     assert_eq!(*handle.read(), *fixture.handle.read());
-    let golden = golden_list("alerting_snapshot_1.bin", &[snapshot]);
+    let golden = released_list("alerting_snapshot_1.bin");
     machine.restore(&mut &golden[0][..]).unwrap();
     assert_eq!(*handle.read(), *fixture.handle.read());
     // A step that does not exist has no rules.

@@ -50,7 +50,6 @@ use crate::alerting::replicated::state::{RuleGroup, RuleState, SlotGap, StepPosi
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, rng};
 use crate::error::{Error, Kind};
 use crate::ingest::lag::MAX_LAG_MS;
-use crate::meta::protocol;
 use crate::promql::ParseOptions;
 use crate::query::rule::measure_work;
 use crate::rules::compiled::CompiledRule;
@@ -64,8 +63,6 @@ const WARNING_INTERVAL_MS: i64 = 60_000;
 
 /// Size limit for the results of a step.
 const MAX_RESULT_BYTES: usize = 512 << 20;
-/// The limit until all nodes support parts.
-const MAX_UNSPLIT_RESULT_BYTES: usize = 32 << 20;
 
 /// Results above this size are split into parts of this size.
 pub const PART_BYTES: usize = 1 << 20;
@@ -196,8 +193,7 @@ impl<'a> GroupTask<'a> {
             }
             let first = || StepPosition { slot: grid.after(grid.slot_at(context.clock.now_ms())), step: 0 };
             let mut at = self.group.next(key).unwrap_or_else(first);
-            let may_arrange = at.step == 0 && context.supports(protocol::LAYERED_STEPS);
-            if let Some(layers) = self.new_layers.as_ref().filter(|_| may_arrange) {
+            if let Some(layers) = self.new_layers.as_ref().filter(|_| at.step == 0) {
                 return context.commit(&ArrangeSteps::new(&self.base(), layers)).await;
             }
             let available = self.wait_for_slot(at).await;
@@ -258,11 +254,7 @@ impl<'a> GroupTask<'a> {
 
     /// Skips the slots up to and including `to`, for lack of time.
     async fn miss_slots(&mut self, to: i64) -> Result<(), Error> {
-        match self.context.supports(protocol::ALERTING_SECTIONS) {
-            true => self.context.commit(&MissSlots::new(&self.base(), to)).await?,
-            // This records an outage. The copy that is evaluated does not, so the time still counts towards `for`.
-            false => self.context.commit(&SkipSlots { base: self.base(), to }).await?,
-        }
+        self.context.commit(&MissSlots::new(&self.base(), to)).await?;
         Arc::make_mut(&mut self.group).miss_slots(to);
         if self.warned_at.is_none_or(|at| to - at >= WARNING_INTERVAL_MS) {
             self.warned_at = Some(to);
@@ -290,10 +282,8 @@ impl<'a> GroupTask<'a> {
     /// Commits the results of a step, or failures if they are too large. Returns what was committed.
     async fn decide(&mut self, at: StepPosition, mut results: Vec<RuleState>) -> Result<Vec<RuleState>, Error> {
         let mut decision = Decide::new(self.base(), &self.group, at, &results);
-        let has_parts = self.context.supports(protocol::DECISIONS_IN_PARTS);
-        let max_bytes = if has_parts { MAX_RESULT_BYTES } else { MAX_UNSPLIT_RESULT_BYTES };
-        if decision.bytes() > max_bytes {
-            let reason = format!("the results of this step take more than {max_bytes} bytes");
+        if decision.bytes() > MAX_RESULT_BYTES {
+            let reason = format!("the results of this step take more than {MAX_RESULT_BYTES} bytes");
             results = self.group.failed_results(at, &reason);
             decision = Decide::new(self.base(), &self.group, at, &results);
         }
@@ -322,7 +312,6 @@ impl<'a> GroupTask<'a> {
         hold_rules(group, at, &self.held, &mut results);
         refuse_growth(group, at, self.context.writer.ingest.config.memory(), &mut results);
         self.add_errors(at, &mut results).await;
-        self.fit_to_level(gap.silences.is_some(), &mut results);
         if let Some(awaited) = awaited {
             awaited.hold(&mut results);
         }
@@ -347,16 +336,6 @@ impl<'a> GroupTask<'a> {
                 .or_else(|| self.writer.queue.error(rule))
                 .or_else(|| self.clipping(rule))
                 .or_else(|| lack.clone().filter(|_| self.reads_samples(rule)));
-        }
-    }
-
-    /// Removes what some node of the cluster cannot decode.
-    fn fit_to_level(&self, has_silent_senders: bool, results: &mut [RuleState]) {
-        for state in results {
-            state.is_estimated = state.is_estimated && self.context.supports(protocol::ESTIMATED_RULES);
-            if has_silent_senders && !self.context.supports(protocol::NAMED_SENDERS) {
-                state.alerts.values_mut().for_each(|alert| alert.silent_sender = None);
-            }
         }
     }
 
@@ -437,11 +416,6 @@ impl RulerContext {
         }
     }
 
-    /// Whether all nodes support a protocol level.
-    fn supports(&self, level: u32) -> bool {
-        self.client.meta.views.current().protocol_level() >= level
-    }
-
     /// Proposes a command. After a rejection, as after any other error, the state must be read again.
     async fn commit<C: Command<CommandReply = ()>>(&self, command: &C) -> Result<(), Error> {
         self.client.propose(command).await?.map_err(|rejection| Error::new(Kind::Unavailable, rejection.to_string()))
@@ -449,7 +423,7 @@ impl RulerContext {
 
     /// Proposes results, in parts if they are large.
     async fn commit_decision(&self, decision: &Decide) -> Result<(), Error> {
-        if decision.bytes() <= self.part_bytes || !self.supports(protocol::DECISIONS_IN_PARTS) {
+        if decision.bytes() <= self.part_bytes {
             return self.commit(decision).await;
         }
         let (parts, last) = decision.split(rng::random_u64(), self.part_bytes);
@@ -461,9 +435,7 @@ impl RulerContext {
 
     /// Whether the clock has been set back to before a time that had passed.
     fn is_ahead(&self, ms: i64) -> bool {
-        ms > self.clock.latest_ms() + CLOCK_TOLERANCE_MS
-            && self.clock.is_synchronised()
-            && self.supports(protocol::CLOCK_STEPS)
+        ms > self.clock.latest_ms() + CLOCK_TOLERANCE_MS && self.clock.is_synchronised()
     }
 }
 

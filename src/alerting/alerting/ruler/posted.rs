@@ -11,7 +11,6 @@ use crate::alerting::replicated::definition::{Definition, GroupDefaults, GroupKe
 use crate::alerting::replicated::state::{CommandRejection, RuleState};
 use crate::config::LiveConfig;
 use crate::error::Error;
-use crate::meta::protocol;
 use crate::model::TenantId;
 use crate::rules::file::GroupSpec;
 
@@ -20,7 +19,7 @@ pub fn define(
     context: &RulerContext,
     config: &LiveConfig,
     tenant: &TenantId,
-    mut group: GroupSpec,
+    group: GroupSpec,
 ) -> Result<Definition, String> {
     if !group.source_tenants.is_empty() {
         return Err("source_tenants: only groups of the nodes' rule files may read other tenants".into());
@@ -30,10 +29,6 @@ pub fn define(
     }
     let max = config.limits_of(tenant).ruler_max_rules_per_rule_group;
     check_limit("rules per rule group", "ruler_max_rules_per_rule_group", max, group.rules.len())?;
-    if context.client.meta.views.current().protocol_level() < protocol::ALERTING_SECTIONS {
-        // Older nodes cannot decode them. The offset applies all the same.
-        group.offset_fields.clear();
-    }
     Definition::new(group, GroupDefaults::of(config, tenant), context.parse)
 }
 
@@ -54,14 +49,13 @@ pub async fn set_group(
     key: GroupKey,
     definition: Definition,
 ) -> Result<Result<(), CommandRejection>, Error> {
-    let supports_adoption = client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
     // With `AdoptGroup`, new rules inherit the alerts of identical rules in other groups. A second `AdoptGroup` before
     // the first evaluation would overwrite the inherited alerts, so `SetGroup` is proposed in that case.
     let has_unevaluated_alerts = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
     let has_adopted = client.state.group(&key).is_some_and(|group| group.rules.iter().any(has_unevaluated_alerts));
     let command = SetGroup { key, definition };
-    match supports_adoption && !has_adopted {
-        true => client.propose(&AdoptGroup(command)).await,
-        false => client.propose(&command).await,
+    match has_adopted {
+        true => client.propose(&command).await,
+        false => client.propose(&AdoptGroup(command)).await,
     }
 }

@@ -30,7 +30,6 @@ use crate::alerting::replicated::file_commands::has_file_groups;
 use crate::config::{Config, LiveConfig, Role};
 use crate::env::work::run_blocking;
 use crate::error::{Error, Kind};
-use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 use crate::promql::ParseOptions;
 use crate::query::parse_options;
@@ -196,7 +195,7 @@ impl RuleFiles {
                 namespace,
                 name: group.name.clone(),
             };
-            // Only the configuration API returns these fields, and older nodes cannot decode them.
+            // Only the configuration API returns these fields.
             let group = GroupSpec { offset_fields: BTreeMap::new(), ..group.clone() };
             groups.push((key, Definition::new(group, self.defaults, self.parse)?));
         }
@@ -286,8 +285,7 @@ impl RuleFiles {
             checked.map_err(|reason| Error::new(Kind::Invalid, reason))?;
         }
         let _proposing = self.status.proposing.lock().await;
-        let level = client.meta.views.current().protocol_level();
-        let reply = match verdict.is_err() && level >= protocol::ALERTING_SECTIONS {
+        let reply = match verdict.is_err() {
             true => client.propose(&SetFirstFiles::of(&files)).await?,
             false => client.propose(&files).await?,
         };

@@ -14,7 +14,7 @@ use crate::alerting::replicated::defaults::{NodeDefaults, configured};
 use crate::config::{Config, LiveConfig};
 use crate::env::clock::until_next;
 use crate::error::{Error, HasKind, Kind};
-use crate::meta::{protocol, tenant_limits};
+use crate::meta::tenant_limits;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,9 +24,7 @@ pub async fn follow(files: RuleFiles, config: LiveConfig, client: Client) {
     let builtin = configured(&Config::default());
     loop {
         tokio::time::sleep(until_next(CHECK_INTERVAL, &*client.meta.clock)).await;
-        if client.meta.views.current().protocol_level() >= protocol::ALERTING_SECTIONS
-            && let Err(e) = propose_changes(&files, &config, &client, &builtin).await
-        {
+        if let Err(e) = propose_changes(&files, &config, &client, &builtin).await {
             tracing::debug!(error = %e, "cannot apply the changed settings of rules yet");
         }
     }

@@ -9,7 +9,6 @@
 //! *Not here:* the estimate for one sender (`replicated::sender`), proposing the reports (`waits`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -20,11 +19,9 @@ use crate::model::labels::LabelIter;
 use crate::model::{Batch, Labels, METRIC_NAME, TenantId, TimeRange};
 use crate::rules::inputs::Selector;
 
-/// Before level 14, senders have numbers below this. Those of scraping nodes follow.
+/// Numbers below this belong to senders in the logs of earlier releases, and are ignored. Scraping nodes follow.
 pub(super) const FIRST_NODE_NUMBER: u32 = 256;
 pub(super) const FIRST_NAMED_NUMBER: u32 = 1 << 31;
-/// When the cluster reaches level 14, its senders are reported by name within this time.
-const RENAMING_MS: i64 = 15_000;
 /// Further senders of a tenant count as one.
 const MAX_SENDERS: usize = 20_000;
 /// While all tenants together have more senders, each has only its [`RESERVED_SENDERS`].
@@ -44,23 +41,20 @@ const MAX_LABEL_BYTES: usize = 512;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer {
     name: String,
-    /// What earlier releases call it.
-    former_number: u32,
 }
 
 impl Peer {
     pub fn new(address: &str, user_agent: &str) -> Self {
         // An upgraded program is the same sender.
         let program = user_agent.split('/').next().unwrap_or_default();
-        let hash = xxh3_64_with_seed(address.as_bytes(), xxh3_64(program.as_bytes()));
         let shown = String::from_iter(program.chars().take(MAX_PROGRAM_CHARS));
-        Self { name: format!("{shown} at {address}"), former_number: (hash % u64::from(FIRST_NODE_NUMBER)) as u32 | 1 }
+        Self { name: format!("{shown} at {address}") }
     }
 
     /// Tells the servers of an HA pair apart, whose stored series are the same.
     pub fn as_replica(&self, replica: &str) -> Self {
         let shown = String::from_iter(replica.chars().take(MAX_PROGRAM_CHARS));
-        Self { name: format!("{} (replica {shown})", self.name), ..*self }
+        Self { name: format!("{} (replica {shown})", self.name) }
     }
 }
 
@@ -170,7 +164,6 @@ impl Sender {
 
 struct LocalSender {
     seen: Sender,
-    former_number: u32,
     /// What the next report tells.
     news: SenderReport,
 }
@@ -223,7 +216,7 @@ impl TenantSenders {
             replaces.extend(&part.news.replaces);
         }
         let news = SenderReport { replaces, ..SenderReport::default() };
-        self.by_number.entry(number).or_insert(LocalSender { seen, former_number: peer.former_number, news });
+        self.by_number.entry(number).or_insert(LocalSender { seen, news });
         number
     }
 
@@ -243,16 +236,6 @@ impl Sender {
     fn add_series(&mut self, metrics: &[u64], jobs: u64) {
         self.metrics.iter_mut().zip(metrics).for_each(|(known, bits)| *known |= bits);
         self.jobs |= jobs;
-    }
-
-    /// Without what earlier releases would drop from their state.
-    fn unnamed(&self) -> Self {
-        let &Self { first_arrival_ms, last_arrival_ms, newest_ms, resumed_ms, stalled_watermark_ms, .. } = self;
-        let mut periods = self.periods.clone();
-        periods.iter_mut().for_each(|period| period.max_pause_ms = 0);
-        let times =
-            Self { first_arrival_ms, last_arrival_ms, newest_ms, resumed_ms, stalled_watermark_ms, ..Self::default() };
-        Self { is_scraper: true, periods, ..times }
     }
 }
 
@@ -276,7 +259,7 @@ impl LocalSenders {
             let rest = Peer::new("many addresses", "senders");
             senders.find(&rest, &Labels::empty()).unwrap_or_else(|| senders.add(&rest, &Labels::empty()))
         });
-        let Some(LocalSender { seen, news, .. }) = senders.by_number.get_mut(&number) else { return };
+        let Some(LocalSender { seen, news }) = senders.by_number.get_mut(&number) else { return };
         let unreported = if request.is_backlog {
             seen.observe_backlog(request.arrival);
             &mut news.backlog
@@ -320,35 +303,29 @@ impl LocalSenders {
         &mut self,
         tenant: &TenantId,
         replicated: &Senders,
-        are_named: bool,
         amend: &dyn Fn(&Sender, Arrival) -> Option<Arrival>,
     ) -> Vec<SenderReport> {
         let Some(senders) = self.tenants.get_mut(tenant) else { return Vec::new() };
         let fill =
             |filler| SenderReport { tenant: tenant.to_string(), predecessor: Some(filler), ..Default::default() };
-        let mut reports = Vec::from_iter(senders.predecessor.take().filter(|_| are_named).map(fill));
+        let mut reports = Vec::from_iter(senders.predecessor.take().map(fill));
         for number in std::mem::take(&mut senders.unreported) {
-            let Some(LocalSender { seen, former_number, news }) = senders.by_number.get_mut(&number) else { continue };
-            let sender = if are_named { number } else { *former_number };
+            let Some(LocalSender { seen, news }) = senders.by_number.get_mut(&number) else { continue };
             let mut report = std::mem::take(news);
-            if !are_named {
-                report = SenderReport { arrival: report.arrival, ..SenderReport::default() };
-            }
-            match replicated.get(tenant.as_str(), sender) {
+            match replicated.get(tenant.as_str(), number) {
                 Some(known) => {
                     report.arrival = report.arrival.and_then(|arrival| amend(known, arrival));
                     let has_news = known.metrics.iter().zip(&seen.metrics).any(|(known, own)| own & !known != 0);
                     report.metrics = if has_news { seen.metrics.clone() } else { Vec::new() };
                 }
-                None if !(seen.is_awaited() || (are_named && seen.is_starting(seen.last_arrival_ms))) => {
+                None if !(seen.is_awaited() || seen.is_starting(seen.last_arrival_ms)) => {
                     news.replaces = report.replaces;
                     continue;
                 }
-                None => report.measured = Some(if are_named { seen.clone() } else { seen.unnamed() }),
+                None => report.measured = Some(seen.clone()),
             }
             seen.late = None;
-            let jobs = if are_named { seen.jobs } else { 0 };
-            reports.push(SenderReport { tenant: tenant.to_string(), sender, jobs, ..report });
+            reports.push(SenderReport { tenant: tenant.to_string(), sender: number, jobs: seen.jobs, ..report });
         }
         reports
     }
@@ -358,21 +335,12 @@ impl LocalSenders {
         &'a self,
         tenant: &'a TenantId,
         replicated: &'a Senders,
-        are_named: bool,
         now_ms: i64,
     ) -> impl Iterator<Item = &'a Sender> {
         let shared = replicated.tenants.get(tenant.as_str()).map(|all| &all.senders);
-        let own =
-            self.tenants.get(tenant).into_iter().flat_map(|senders| &senders.by_number).filter(move |(number, own)| {
-                let number = if are_named { number } else { &own.former_number };
-                shared.is_none_or(|shared| !shared.contains_key(number))
-            });
-        let numbered = move |numbers: RangeInclusive<u32>| {
-            shared.into_iter().flat_map(move |shared| shared.range(numbers.clone())).map(|(_, sender)| sender)
-        };
-        let is_current = move |sender: &&Sender| !are_named || now_ms - sender.last_arrival_ms < RENAMING_MS;
-        let shared =
-            numbered(0..=FIRST_NODE_NUMBER - 1).filter(is_current).chain(numbered(FIRST_NAMED_NUMBER..=u32::MAX));
+        let own = self.tenants.get(tenant).into_iter().flat_map(|senders| &senders.by_number);
+        let own = own.filter(move |(number, _)| shared.is_none_or(|shared| !shared.contains_key(number)));
+        let shared = shared.into_iter().flat_map(|shared| shared.range(FIRST_NAMED_NUMBER..)).map(|(_, sender)| sender);
         shared.chain(own.map(|(_, own)| &own.seen)).filter(move |one| one.is_awaited() || one.is_starting(now_ms))
     }
 }

@@ -16,7 +16,6 @@ use crate::alerting::replicated::liveness::{PulseDemand, next_tick};
 use crate::alerting::replicated::owners::Assignment;
 use crate::alerting::replicated::served_tenants;
 use crate::env::work::{SpawnBoxed, reap};
-use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 
 /// How long an announcement of the served tenants may take before it is repeated.
@@ -96,7 +95,7 @@ impl Ruler {
         let (client, now) = (&self.context.client, self.context.clock.monotonic());
         let is_recorded = client.state.read().served_tenants.get(&self.me).map(|tenants| &**tenants) == served;
         let is_under_way = ruler_state.announced_at.is_some_and(|at| now < at + client.deadline(ANNOUNCE_TIMEOUT));
-        if is_recorded || is_under_way || client.meta.views.current().protocol_level() < protocol::ALERTING_SECTIONS {
+        if is_recorded || is_under_way {
             return;
         }
         ruler_state.announced_at = Some(now);

@@ -36,7 +36,6 @@ use crate::alerting::replicated::liveness::Liveness;
 use crate::config::LiveConfig;
 use crate::env::Clock;
 use crate::ingest::limits::ha::cluster_label_of;
-use crate::meta::protocol;
 use crate::model::{Batch, Labels, TenantId, TimeRange};
 use crate::problems::{self, Register};
 
@@ -123,10 +122,6 @@ impl SenderWaits {
         FIRST_NODE_NUMBER.wrapping_add(self.liveness.me.0 as u32)
     }
 
-    fn are_named(&self) -> bool {
-        self.client.meta.views.current().protocol_level() >= protocol::NAMED_SENDERS
-    }
-
     fn tolerance_ms(&self, tenant: &TenantId) -> i64 {
         self.config.limits_of(tenant).ruler_sender_outage_tolerance.as_millis() as i64
     }
@@ -187,9 +182,9 @@ impl SenderWaits {
     }
 
     fn with_senders<T>(&self, tenant: &TenantId, visit: impl FnOnce(&[&Sender]) -> T) -> T {
-        let (are_named, state) = (self.are_named(), self.client.state.read());
+        let state = self.client.state.read();
         let local = self.local.lock();
-        visit(&Vec::from_iter(local.all(tenant, &state.senders, are_named, self.clock.now_ms())))
+        visit(&Vec::from_iter(local.all(tenant, &state.senders, self.clock.now_ms())))
     }
 
     fn trace(&self, key: &GroupKey, definition: &Definition) -> Arc<Trace> {
@@ -300,7 +295,7 @@ impl SenderWaits {
     /// removes a sender.
     async fn report(&self, tenants: &ReadTenants, may_prune: bool) {
         let (is_flapping, slack_ms) = (self.liveness.is_flapping(), self.liveness.slack_ms());
-        let (are_named, now_ms) = (self.are_named(), self.clock.now_ms());
+        let now_ms = self.clock.now_ms();
         let mut command = RecordArrivals { now_ms, reports: Vec::new() };
         let available_ms = |tenant| self.liveness.shards_available_since_ms(std::slice::from_ref(tenant));
         let prunes = {
@@ -309,7 +304,7 @@ impl SenderWaits {
             for tenant in tenants.keys() {
                 let resumed_ms = resumed_ms.max(available_ms(tenant).unwrap_or(now_ms));
                 let amend = |sender: &Sender, arrival: Arrival| sender.without_outage(arrival, resumed_ms, is_flapping);
-                command.reports.extend(self.local.lock().take_reports(tenant, &state.senders, are_named, &amend));
+                command.reports.extend(self.local.lock().take_reports(tenant, &state.senders, &amend));
             }
             may_prune && state.senders.needs_pruning(now_ms)
         };
@@ -321,8 +316,7 @@ impl SenderWaits {
                 .reports
                 .extend(awaited.filter_map(|(tenant, _)| self.scrapes.report(tenant, self.own_number(), now_ms)));
         }
-        let level = self.client.meta.views.current().protocol_level();
-        if (command.reports.is_empty() && !prunes) || level < protocol::ALERTING_SECTIONS {
+        if command.reports.is_empty() && !prunes {
             return;
         }
         let outcome = tokio::time::timeout(self.client.deadline(PROPOSAL_TIMEOUT), self.client.propose(&command)).await;

@@ -6,8 +6,8 @@
 //!
 //! *Not here:* admission rules (`meta::admission`, `meta::state`), the client side (`node::joining`).
 
-use crate::meta::admission::{STATELESS_JOIN, check_new_node};
-use crate::meta::{self, ClusterId, Command, JoinDetails, MetaReply, State};
+use crate::meta::admission::{check_level, check_new_node};
+use crate::meta::{self, ClusterId, Command, JoinDetails, MetaReply, State, protocol};
 use crate::model::NodeId;
 use crate::peers::tls::Tls;
 use crate::proto::v1::failure::Kind as FailureKind;
@@ -17,14 +17,20 @@ use crate::raft::ReplicaId;
 /// Checks a join request and proposes it to meta.
 pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
     let cluster = match request.cluster.as_str() {
-        "" | STATELESS_JOIN => None,
+        "" => None,
         id => match uuid::Uuid::parse_str(id) {
             Ok(id) => Some(ClusterId(id)),
             Err(_) => return refuse(FailureKind::Invalid, format!("cluster id {id:?} is not a valid UUID")),
         },
     };
-    adopt_address(meta, &request);
     let refuse = |kind, message| with_cluster_id(&meta.views.current(), refuse(kind, message));
+    // A member of the previous release sees for itself that it is too old. Older ones get no entry that would show it.
+    if protocol::level_of(&request.version) < protocol::OLDEST
+        && let Err(e) = check_level(&meta.views.current(), &request.version)
+    {
+        return refuse(FailureKind::Invalid, e.message);
+    }
+    adopt_address(meta, &request);
     // A new node has no id yet and sends 0.
     if let Some(reason) = way_around_logins(&meta.peers.tls(), &request).filter(|_| request.node == 0) {
         return refuse(FailureKind::Invalid, reason.to_owned());

@@ -130,7 +130,7 @@ impl peer_server::Peer for PeerService {
 
     async fn ping(&self, request: Request<PingRequest>) -> Result<Response<PingReply>, Status> {
         self.meta.peers.check(request.metadata())?;
-        Ok(Response::new(PingReply {}))
+        Ok(Response::new(PingReply { version: meta::protocol::announced_version() }))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {

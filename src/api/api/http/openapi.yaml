@@ -491,8 +491,8 @@ paths:
       operationId: status_settings_differences
       summary: The settings in effect that differ between nodes
       description: |
-        Compares the settings of `status/settings`, and `overrides` by a checksum. A node is `compared`, `silent`, or
-        `outdated` if its release cannot report settings. `values` lists the compared nodes; `value` is null if a node
+        Compares the settings of `status/settings`, and `overrides` by a checksum. A node is `compared` or `silent`.
+        `values` lists the compared nodes; `value` is null if a node
         lacks the setting. `expected` marks settings that name a node, such as its addresses, and those that only the
         founding node needs.
       responses:
@@ -1097,8 +1097,7 @@ paths:
       summary: Sets limits of a tenant on all nodes, above those of the configuration file
       description: |
         Replaces all `apiLimits` of the tenant: a limit that the body omits returns to its configured value. An unknown,
-        invalid or file-only limit gets 400 with its name in `details.limit`, and nothing changes. While the cluster has
-        nodes of an earlier release, the answer is 503 with their names.
+        invalid or file-only limit gets 400 with its name in `details.limit`, and nothing changes.
       parameters: *limited_tenant
       requestBody:
         required: true

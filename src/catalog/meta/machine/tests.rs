@@ -11,7 +11,7 @@ use crate::meta::state::{ClusterId, Table, TableTransaction};
 use crate::model::{Epoch, NodeId, ShardId, TenantId};
 use crate::raft::ReplicaId;
 use crate::store::catalog::TableSchema;
-use metrolith_fixtures::golden::{golden, golden_list};
+use metrolith_fixtures::golden::{golden, golden_list, released};
 
 fn entries() -> Vec<Bytes> {
     let tenant = |name| TenantId::new(name).unwrap();
@@ -146,7 +146,7 @@ fn reads_entries_and_snapshots_of_the_previous_release() {
         machine.apply(index, &entry);
     }
     assert_eq!(*views.current(), *applied().1.current());
-    let golden_snapshot = golden("meta_snapshot_3.bin", &snapshot(&mut machine));
+    let golden_snapshot = released("meta_snapshot_3.bin");
     let (mut other, restored) = MetaMachine::new();
     other.restore(&mut &golden_snapshot[..]).unwrap();
     assert_eq!(*restored.current(), *views.current());
@@ -162,14 +162,14 @@ fn recorded_time_survives_a_snapshot() {
     }
     let expected = RecordedTime { last_ms: 1_800_000_000_000, jumped_ms: Some(1_800_000_000_000) };
     assert_eq!(views.current().time, Some(expected));
-    let golden_snapshot = golden("meta_snapshot_4.bin", &snapshot(&mut machine));
+    let golden_snapshot = released("meta_snapshot_4.bin");
     let (mut other, restored) = MetaMachine::new();
     other.restore(&mut &golden_snapshot[..]).unwrap();
     assert_eq!(*restored.current(), *views.current());
 }
 
 #[test]
-fn limits_survive_a_snapshot_and_need_its_new_version_only_while_they_exist() {
+fn limits_survive_a_snapshot() {
     let (mut machine, views) = applied();
     let values = [("request_rate".to_owned(), "5".to_owned())].into();
     let commands = [values, [].into()].map(|values| Command::SetLimits(TenantId::anonymous(), values).encode());
@@ -177,7 +177,9 @@ fn limits_survive_a_snapshot_and_need_its_new_version_only_while_they_exist() {
     let without_limits = snapshot(&mut machine);
     machine.apply(9, &entries[0]);
     let (mut other, restored) = MetaMachine::new();
-    other.restore(&mut &golden("meta_snapshot_6.bin", &snapshot(&mut machine))[..]).unwrap();
+    other.restore(&mut &released("meta_snapshot_6.bin")[..]).unwrap();
+    assert_eq!(*restored.current(), *views.current());
+    other.restore(&mut &golden("meta_snapshot_7.bin", &snapshot(&mut machine))[..]).unwrap();
     assert_eq!(*restored.current(), *views.current());
     assert_eq!(restored.current().limits[&TenantId::anonymous()]["request_rate"], "5");
     // The snapshot holds the index of the last entry, so repeat the one from before the limits.

@@ -66,13 +66,6 @@ impl World {
         assert!(matches!(self.apply(Command::Join(join)), MetaReply::Joined { .. }));
     }
 
-    /// Raises the cluster to the current protocol level.
-    fn upgrade(&mut self) {
-        for node in self.state.nodes.values_mut() {
-            node.version = protocol::announced_version_at(protocol::CURRENT);
-        }
-    }
-
     fn plan(&mut self) -> Vec<(GroupId, Placement)> {
         let Self { state, dead, replicas } = self;
         plan(state, &|node| !dead.contains(&node), &mut || {
@@ -282,23 +275,8 @@ fn draining_empties_a_node_a_few_groups_at_a_time() {
 }
 
 #[test]
-fn one_more_node_moves_no_more_than_its_share() {
-    for nodes in 3..9 {
-        let mut world = World::with_nodes(nodes, 1);
-        let replicas = 3 * SHARDS as usize;
-        let share = replicas.div_ceil(nodes + 1) + 1;
-        let excess: usize = world.usable().into_iter().map(|node| world.load(node).saturating_sub(share)).sum();
-        world.join(0);
-        let meta_voters = usize::from(nodes == 4) * 2; // A fifth node raises meta's voters from 3 to 5.
-        assert_eq!(world.converge(), excess + meta_voters, "{nodes} nodes");
-        assert!(excess <= replicas.div_ceil(nodes + 1));
-    }
-}
-
-#[test]
 fn with_three_zones_of_any_size_every_group_outlives_each_zone() {
     let mut world = World::with_nodes(3, 3);
-    world.upgrade();
     let check = |world: &mut World, meta_voters: usize| {
         world.converge();
         assert_eq!(world.state.groups[&META].replicas.len(), meta_voters);
@@ -322,7 +300,6 @@ fn with_three_zones_of_any_size_every_group_outlives_each_zone() {
 fn a_growing_cluster_leaves_no_node_empty() {
     for zones in [1, 3] {
         let mut world = World::with_nodes(6, zones);
-        world.upgrade();
         world.converge();
         for nodes in 6..24 {
             world.join(nodes % zones);
@@ -445,12 +422,8 @@ proptest! {
     fn any_event_sequence_converges_to_a_good_placement(
         replication in 1u32..6,
         events in prop::collection::vec(event(), 1..30),
-        is_upgraded in any::<bool>(),
     ) {
         let mut world = World::new(replication);
-        if is_upgraded {
-            world.upgrade();
-        }
         for event in events {
             world.handle(event);
         }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use reqwest::Method;
 use serde::Deserialize;
 
@@ -12,7 +12,6 @@ use super::BlockUploader;
 use crate::block::rollup_line::with_hours;
 use crate::block::{BlockWriter, RollupSeries, Scratch, SeriesInput, order};
 use crate::ingest::import::{StoredHours, StoredRequest};
-use crate::meta::protocol;
 use crate::model::cold::ColdSort;
 use crate::model::hours::{self, Summary, TAIL_MS, whole_hours};
 use crate::model::labels::series_hash;
@@ -39,8 +38,6 @@ struct StoredReply {
 impl BlockUploader<'_> {
     /// Adds some hours of a series. Calls may come in any order.
     pub(in crate::cli::import) fn push_rollup(&mut self, series: &RollupSeries) -> anyhow::Result<()> {
-        let hint = "the cluster cannot import rollups until all its nodes are upgraded";
-        ensure!(self.protocol_level >= protocol::IMPORTED_ROLLUPS, hint);
         let (accepted, mut days) = (self.retention.times_of(&series.labels), Vec::new());
         let day_of = |hour: &Summary| accepted.contains(hour.last_t).then(|| hour.last_t.div_euclid(DAY_MS) * DAY_MS);
         for hour in &series.hours {
@@ -74,8 +71,7 @@ impl BlockUploader<'_> {
         let reply = self.client.send(Method::POST, &format!("admin/imports/{}/stored", self.id), request.into())?;
         let mut stored = serde_json::from_slice::<StoredReply>(&reply).context("read the stored hours")?.data;
         let options = self.writer_options(DAY_MS).for_rollup(DAY_MS);
-        let (mut writer, hours_before) =
-            (BlockWriter::with_version(options, self.version, Scratch::default())?, self.counts.hours);
+        let (mut writer, hours_before) = (BlockWriter::spooled(options, Scratch::default())?, self.counts.hours);
         for parts in parts.chunk_by(|a, b| a.labels == b.labels) {
             let hash = hash_of(&parts[0]);
             let (tails, hours) = self.new_hours(parts, stored.remove(&hash).unwrap_or_default());

@@ -73,12 +73,17 @@ fn only(samples: &Columns, keep: impl Fn(i64) -> bool) -> Columns {
     kept
 }
 
+/// Without key samples, it is a rollup as releases below level 11 stored it.
 fn rollup(raw: Columns, with_key_samples: bool) -> RollupSeries {
-    updated(
-        RollupSeries { labels: Labels::empty(), tails: Columns::default(), hours: Vec::new() },
-        raw,
-        with_key_samples,
-    )
+    let empty = RollupSeries { labels: Labels::empty(), tails: Columns::default(), hours: Vec::new() };
+    let mut rollup = updated(empty, raw.clone());
+    if !with_key_samples {
+        for hour in rollup.hours.iter_mut().filter(|hour| hour.has_histograms()) {
+            *hour = Summary::of_histograms(hour.span(), 0, false);
+        }
+        rollup.tails = kept_samples(&raw, &rollup.hours);
+    }
+    rollup
 }
 
 /// The result and annotations of a query's range function, printed exactly; `None` if it needs raw samples.
@@ -115,8 +120,8 @@ proptest! {
         let raw = series(seed);
         let direct = rollup(raw.clone(), true);
         let mut others = vec![
-            ("upgraded", updated(rollup(raw.clone(), false), raw.clone(), true)),
-            ("late samples", updated(rollup(only(&raw, |t| t % 7 != 0), true), raw.clone(), true)),
+            ("upgraded", updated(rollup(raw.clone(), false), raw.clone())),
+            ("late samples", updated(rollup(only(&raw, |t| t % 7 != 0), true), raw.clone())),
         ];
         // An expired hour of floats cannot take histograms.
         if seed % 4 != 2 {
@@ -124,9 +129,9 @@ proptest! {
             let mut joined = Vec::new();
             hours::merge(&rollup(late.clone(), true).hours, &rollup(early.clone(), true).hours, &mut joined);
             prop_assert_eq!(&joined, &direct.hours);
-            others.push(("continued after expiry", updated(rollup(early.clone(), true), late.clone(), true)));
-            others.push(("preceded after expiry", updated(rollup(late.clone(), true), early, true)));
-            others.push(("resent after expiry", updated(direct.clone(), late, true)));
+            others.push(("continued after expiry", updated(rollup(early.clone(), true), late.clone())));
+            others.push(("preceded after expiry", updated(rollup(late.clone(), true), early)));
+            others.push(("resent after expiry", updated(direct.clone(), late)));
         }
         for (case, other) in &others {
             prop_assert_eq!(&other.hours, &direct.hours, "{}", case);
@@ -150,7 +155,7 @@ fn hours_of_earlier_releases_need_raw_samples_until_they_are_summarised_whole() 
     let old = rollup(raw.clone(), false);
     assert_eq!(old.tails, only(&raw, is_in_tail));
     assert!(old.hours.iter().all(|hour| (hour.count, hour.lost.to_bits()) == (0, 0)));
-    let resent = updated(old, only(&raw, is_in_tail), true);
+    let resent = updated(old, only(&raw, is_in_tail));
     assert_eq!(answer("count_over_time(x[1h])", &resent.tails, Some(&resent.hours)), None);
 }
 
@@ -179,7 +184,7 @@ fn other_values_replace_a_summary_only_if_its_hour_is_whole() {
     for (minutes, value) in [(vec![10, 30, 58], 2.0), (vec![10, 58], 1.0), (vec![20, 30, 58], 1.0)] {
         let (mut stored, raw) = (rollup(floats(&[10, 30, 58], 1.0), true), floats(&minutes, 2.0));
         make_way_for(&raw, &mut stored);
-        let (found, expected) = (updated(stored, raw, true), rollup(floats(&[10, 30, 58], value), true));
+        let (found, expected) = (updated(stored, raw), rollup(floats(&[10, 30, 58], value), true));
         assert_eq!((found.hours, found.tails), (expected.hours, expected.tails), "{minutes:?}");
     }
 }

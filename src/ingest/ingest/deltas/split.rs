@@ -11,9 +11,6 @@ use crate::model::time::{format_duration_ms, format_time};
 use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow};
 use hashbrown::HashMap;
 
-/// At protocol level 11, older points are refused, because totals are not kept for their retries.
-pub(crate) const MAX_POINT_AGE_MS: i64 = 3_600_000;
-
 /// Whether a batch from OTLP has delta rows.
 pub(crate) fn has_deltas(batch: &Batch) -> bool {
     batch.samples.iter().any(|sample| sample.start < 0) || batch.histograms.iter().any(|sample| sample.start < 0)

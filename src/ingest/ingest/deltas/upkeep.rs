@@ -18,7 +18,6 @@ use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use tokio::time::{sleep, timeout};
 
-use super::split::MAX_POINT_AGE_MS;
 use crate::env::LongLock;
 use crate::head::EncodedTotal;
 use crate::ingest::Shards;
@@ -31,7 +30,7 @@ use crate::raft::{GroupId, RaftError};
 
 /// A total expires when it has been idle for this long. Retries of its points are then long refused, even by a node
 /// whose clock is behind.
-const MAX_IDLE_MS: i64 = 2 * MAX_POINT_AGE_MS;
+const MAX_IDLE_MS: i64 = 2 * 3_600_000;
 /// Expiry visits all totals, so it waits until the first is overdue by this much.
 const EXPIRY_SLACK_MS: i64 = 600_000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

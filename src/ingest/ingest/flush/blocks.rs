@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::block::{
-    self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesHistograms, SeriesInput, Version, WriterOptions,
+    self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesHistograms, SeriesInput, WriterOptions,
 };
 use crate::head::{SeriesExemplars, TenantWindow, WindowSeries, WindowSnapshot};
 use crate::ingest::IngestError;
@@ -39,23 +39,11 @@ pub struct FlushBlock {
     pub samples: u64,
 }
 
-/// Builds the blocks of a window in version 1, which every release reads. CPU-intensive: run it on a blocking thread.
-pub fn build(
-    snapshot: (WindowSnapshot, BTreeMap<String, AppliedDelete>),
-    name: BlockName,
-    shard: ShardId,
-    epoch: Epoch,
-    window: ClosedWindow,
-    modified_ms: i64,
-) -> Result<Vec<FlushBlock>, IngestError> {
-    build_as(Version::V1, snapshot, name, shard, epoch, window, modified_ms)
-}
-
 /// Builds the blocks of a window. `snapshot` is a copy of the window's samples, not a Raft snapshot. `deletes` holds
 /// the last delete of each tenant that the shard had applied when the copy was taken. CPU-intensive: run it on a
 /// blocking thread.
-pub fn build_as(
-    version: Version,
+#[cfg(any(test, feature = "testkit"))]
+pub fn build(
     (snapshot, deletes): (WindowSnapshot, BTreeMap<String, AppliedDelete>),
     name: BlockName,
     shard: ShardId,
@@ -64,13 +52,12 @@ pub fn build_as(
     modified_ms: i64,
 ) -> Result<Vec<FlushBlock>, IngestError> {
     let windows = vec![(window.start, window.generation)];
-    let flush = Flush { version, deletes, name, shard, epoch, window, windows, modified_ms, state: Arc::default() };
+    let flush = Flush { deletes, name, shard, epoch, window, windows, modified_ms, state: Arc::default() };
     snapshot.tenants.into_iter().map(|part| flush.of_window(part)).collect()
 }
 
 /// What the blocks of one flush have in common.
 pub(super) struct Flush {
-    pub version: Version,
     pub deletes: BTreeMap<String, AppliedDelete>,
     /// Of the block that begins with `window`.
     pub name: BlockName,
@@ -137,7 +124,7 @@ impl Flush {
                 false => BlockName::of_flush(epoch, shard, start, window.sequence),
             };
             let options = span_ms.into_iter().fold(WriterOptions::flush(name), WriterOptions::spanning);
-            let block = encode_block(options.for_tenant(&flushed.tenant), self.version, &series, exemplars)?;
+            let block = encode_block(options.for_tenant(&flushed.tenant), &series, exemplars)?;
             let first_window = self.windows.iter().find(|(other, _)| *other == start);
             let tags = BlockTags {
                 range: TimeRange::new(block.min_ts, block.max_ts),
@@ -159,9 +146,8 @@ impl Flush {
     }
 }
 
-/// Like [`build_as`], for one tenant and blocks that no shard commits.
+/// Builds the blocks of one tenant's window, which no shard commits.
 pub fn encode_window(
-    version: Version,
     (start, part): (i64, TenantWindow),
     mut next_name: impl FnMut() -> BlockName,
 ) -> Result<Vec<FinishedBlock>, IngestError> {
@@ -169,7 +155,7 @@ pub fn encode_window(
     let all = std::iter::once((&part.series[..], inside)).chain(outside.into_iter().map(|(_, day)| (&[][..], day)));
     all.filter(|(series, exemplars)| !(series.is_empty() && exemplars.is_empty()))
         .map(|(series, exemplars)| {
-            encode_block(WriterOptions::flush(next_name()).for_tenant(&part.tenant), version, series, exemplars)
+            encode_block(WriterOptions::flush(next_name()).for_tenant(&part.tenant), series, exemplars)
         })
         .collect()
 }
@@ -217,7 +203,6 @@ pub fn files_of(block: FinishedBlock, tags: &BlockTags, modified_ms: i64) -> blo
 
 fn encode_block(
     options: WriterOptions,
-    version: Version,
     series: &[WindowSeries],
     exemplars: Exemplars,
 ) -> Result<FinishedBlock, IngestError> {
@@ -227,7 +212,7 @@ fn encode_block(
     // The sort is stable, so a series that is listed twice keeps the entry with its samples.
     all.sort_by(|a, b| a.0.cmp(&b.0));
     all.dedup_by_key(|(_, (labels, ..))| *labels);
-    let mut writer = BlockWriter::with_version(options, version, Scratch::default())?;
+    let mut writer = BlockWriter::spooled(options, Scratch::default())?;
     let (mut samples, mut histograms) = (Columns::default(), SeriesHistograms::default());
     for (_, (labels, hash, series)) in all {
         let exemplars = exemplars.get(labels).map_or(&[][..], |(_, exemplars)| exemplars);

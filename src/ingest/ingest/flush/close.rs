@@ -15,7 +15,6 @@ use crate::ingest::backfill::history_before;
 use crate::ingest::shard::entry::close_entry;
 use crate::ingest::shard::history::close_history_entry;
 use crate::ingest::shard::ingester::Shard;
-use crate::meta::protocol;
 
 /// A close locks its shard while it visits every series. Without a rest after it, a write would follow the closes from
 /// shard to shard, and wait for them all. The rest is twice as long as the close, so it grows on a busy node.
@@ -28,12 +27,12 @@ const HISTORY_DIVISOR: u64 = 8;
 
 impl Flusher {
     pub(super) async fn close(&self, shard: &Shard, starts: &[i64]) -> Result<(), IngestError> {
-        let (level, end) = (self.views.current().protocol_level(), history_before(self.clock.now_ms()));
-        let is_history = |start: &&i64| level >= protocol::LOGGED_HISTORY && **start < end;
+        let end = history_before(self.clock.now_ms());
+        let is_history = |start: &&i64| **start < end;
         let history = starts.iter().find(is_history).map(|_| close_history_entry(end));
         let others = starts.iter().filter(|start| !is_history(start)).map(|start| close_entry(*start));
         for entry in Vec::from_iter(history.into_iter().chain(others)) {
-            if let Some(upgrade) = shard.upgrade_entry(level) {
+            if let Some(upgrade) = shard.upgrade_entry() {
                 shard.propose_flush_step(upgrade).await?;
             }
             let started_at = self.clock.monotonic();

@@ -38,7 +38,6 @@ use super::history::period_ms;
 use super::lanes::{Lanes, flush_bytes};
 use super::pressure::{HeadMemory, largest_windows};
 use super::trash;
-use crate::block::Version;
 use crate::config::LiveConfig;
 use crate::env::{Clock, LongLock, crash, rng, work};
 use crate::head::{Head, TenantWindow, WindowState};
@@ -49,7 +48,7 @@ use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::{ClosedWindow, LockedShard};
 use crate::ingest::shard::registry::Shards;
 use crate::meta::upgrade::{directory_for, schema_for};
-use crate::meta::{self, Command, Commit, MetaReply, Refusal, Views, protocol, shard_of_group};
+use crate::meta::{self, Command, Commit, MetaReply, Refusal, Views, shard_of_group};
 use crate::model::cold::CollectTree;
 use crate::model::time::WINDOW_MS;
 use crate::model::{BlockName, TenantId};
@@ -299,11 +298,6 @@ impl Flusher {
         trash::save(shard, &self.bucket, &self.views).await
     }
 
-    /// The newest version of blocks that all nodes read.
-    pub fn block_version(&self) -> Version {
-        protocol::block_version(self.views.current().protocol_level())
-    }
-
     /// Flushes the windows of one sequence number.
     async fn flush_windows(&self, shard: &Arc<Shard>, windows: &[ClosedWindow]) -> Result<(), IngestError> {
         let window = windows[0];
@@ -329,9 +323,9 @@ impl Flusher {
         });
         let (snapshot, deletes) = copy.await.map_err(|_| IngestError::Stopping)?;
         self.check_tables(snapshot.tenants.iter().map(|part| part.tenant.clone()).collect()).await?;
-        let (version, config, modified_ms) = (self.block_version(), self.config.clone(), upload_start_ms);
+        let (config, modified_ms) = (self.config.clone(), upload_start_ms);
         let (epoch, state) = (shard.epoch, self.views.current());
-        let flush = Flush { version, deletes, name, shard: shard.id, epoch, window, windows, modified_ms, state };
+        let flush = Flush { deletes, name, shard: shard.id, epoch, window, windows, modified_ms, state };
         let build = move |part: TenantWindow| match is_history.then(|| period_ms(&config, &part.tenant)) {
             Some(period_ms) => flush.of_history(part, period_ms),
             None => flush.of_window(part),
@@ -414,9 +408,8 @@ impl Flusher {
             let adds: Vec<_> = block.files.iter().map(|(add, _)| add.clone()).collect();
             commit.table(block.tenant.clone(), &adds, &[]);
         }
-        let allows_pieces = self.views.current().protocol_level() >= protocol::COMMIT_PIECES;
         let mut versions = BTreeMap::new();
-        for piece in commit.into_pieces(if allows_pieces { self.options.commit_piece_bytes } else { usize::MAX }) {
+        for piece in commit.into_pieces(self.options.commit_piece_bytes) {
             versions.extend(self.commit_piece(shard, piece).await?);
         }
         Ok(versions)

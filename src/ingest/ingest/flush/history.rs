@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::blocks::{FlushBlock, files_of};
 use super::flusher::Flusher;
 use super::history_queue::{CAPACITY, HistoryQueue};
-use crate::block::{self, BlockWriter, Scratch, SeriesInput, Version, WriterOptions};
+use crate::block::{self, BlockWriter, Scratch, SeriesInput, WriterOptions};
 use crate::config::LiveConfig;
 use crate::env::work;
 use crate::env::work::spawn;
@@ -190,8 +190,8 @@ impl HistoryTask {
         let (epoch, written_ms) = (state.shard_map.epoch, flusher.clock.now_ms());
         let last_delete = state.tables.get(&tenant).and_then(|table| table.transactions.get(&delete_app_id(&tenant)));
         let deletes_applied = last_delete.map_or(0, |transaction| transaction.sequence);
-        let (node, version) = (self.node, flusher.block_version());
-        let spec = HistoryBlockSpec { version, node, epoch, sequence, written_ms, period_ms, deletes_applied };
+        let node = self.node;
+        let spec = HistoryBlockSpec { node, epoch, sequence, written_ms, period_ms, deletes_applied };
         let history_blocks = work::offload(build(tenant, batches, spec)).await.map_err(|_| IngestError::Stopping)??;
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
         let bucket_error = |e: IngestError| IngestError::History(format!("upload history to the bucket: {e}"));
@@ -220,10 +220,7 @@ impl HistoryTask {
         for _ in 0..MAX_ATTEMPTS {
             let (state, mut commit) = (self.flusher.views.current(), empty.clone());
             let (version, epoch) = (state.tables.get(tenant).and_then(|table| table.version), state.shard_map.epoch);
-            let Some(sequence) = sequence_after(&state, version) else {
-                commit.table(tenant.clone(), &adds, &[]);
-                return meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta);
-            };
+            let sequence = sequence_after(version);
             for add in &mut adds {
                 (add.tags.epoch, add.tags.sequence) = (Some(epoch), sequence);
             }
@@ -287,11 +284,10 @@ fn new_versions(reply: MetaReply) -> Result<Vec<(TenantId, u64)>, IngestError> {
 /// The inputs for the names and tags of one commit's blocks.
 #[derive(Debug, Clone, Copy)]
 struct HistoryBlockSpec {
-    version: Version,
     node: NodeId,
     epoch: Epoch,
     sequence: u64,
-    /// Time of writing. It ranks the blocks until the cluster ranks them by version (`precedence`).
+    /// Time of writing.
     written_ms: i64,
     /// How much time a block spans.
     period_ms: i64,
@@ -382,7 +378,7 @@ fn write(
     let start = window_start(first);
     let name = BlockName::of_history(spec.node, spec.sequence, start);
     let options = WriterOptions::flush(name).spanning(last - start + 1).for_tenant(tenant);
-    let mut writer = BlockWriter::with_version(options, spec.version, Scratch::default())?;
+    let mut writer = BlockWriter::spooled(options, Scratch::default())?;
     for (_, (labels, hash, samples, exemplars)) in &sorted_series {
         writer.push(SeriesInput { labels, hash: *hash, samples, exemplars })?;
     }

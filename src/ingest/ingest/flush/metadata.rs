@@ -13,7 +13,7 @@ use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::metadata::MetadataCommand;
 use crate::ingest::shard::propose::propose_on_leader;
 use crate::ingest::shard::totals::ADOPTED;
-use crate::meta::{protocol, shard_group};
+use crate::meta::shard_group;
 use crate::model::SeriesHashes;
 use crate::model::labels::series_hash;
 use crate::raft::{GroupId, RaftError};
@@ -26,9 +26,6 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 impl Flusher {
     pub(super) async fn hand_over_metadata(&self, shard: &Shard) -> Result<(), RaftError> {
         let (state, mut parts) = (self.views.current(), BTreeMap::<GroupId, Vec<_>>::new());
-        if state.protocol_level() < protocol::TIMED_METADATA {
-            return Ok(());
-        }
         for (tenant, rows) in long_work::run(|| shard.state.lock_read().head.all_metadata()) {
             let hash = rows.first().map_or(0, |first| series_hash(tenant.as_str(), &first.row.metric));
             let successor = state.tenant_map(state.shard_map, &tenant).shard_of(SeriesHashes::of_hash(hash));

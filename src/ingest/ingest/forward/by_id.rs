@@ -4,8 +4,7 @@
 //! Rows of new series, with their labels, and metadata travel in the same message as an *attachment*. The whole *part*
 //! (a request's rows for one shard) then takes one round trip.
 //!
-//! *Invariants:* every row is either counted in the outcome or returned for resending with its labels, even if the
-//! leader runs an earlier release and ignores the attached rows.
+//! *Invariants:* every row is either counted in the outcome or returned for resending with its labels.
 
 use super::attempt::decode_outcome;
 use super::rows::{MAX_PAYLOAD_BYTES, ShardRows};

@@ -84,15 +84,7 @@ pub struct DistributorContext {
     pub metrics: Metrics,
 }
 
-impl DistributorContext {
-    /// This node's share of a cluster-wide series limit, in proportion to the shards it has replicas of.
-    pub fn share_of(&self, limit: u64) -> u64 {
-        let map = self.views.current().shard_map;
-        let local_shards = self.shards.all().iter().filter(|shard| shard.epoch == map.epoch).count() as u64;
-        let shards = u64::from(map.shards);
-        if (1..shards).contains(&local_shards) { limit.saturating_mul(local_shards).div_ceil(shards) } else { limit }
-    }
-}
+impl DistributorContext {}
 
 /// Progress of forwarding a part to a remote leader.
 #[derive(Default)]

@@ -96,11 +96,10 @@ impl Ingest {
             return Err(Failure::new(FailureKind::Invalid, format!("a row does not belong to shard {}", shard.id)));
         }
         let limits = &*self.config.limits_of(&tenant);
-        let series_limit = if request.is_unlimited { IngestRequest::UNLIMITED } else { self.series_limit(limits) };
+        let series_limit =
+            if request.is_unlimited { IngestRequest::UNLIMITED } else { limits.max_global_series_per_user };
         let series_out_of_order_ms = self.series_out_of_order_ms(limits).filter(|_| kind != RowKind::History);
         let room = self.room_for_series(batch);
-        // Series quotas came with the same protocol level as the lateness check.
-        let quotas = self.checks_lateness().then_some(&self.quotas);
         let budget = self.budgets.of(&tenant);
         let request = IngestRequest {
             tenant: &tenant,
@@ -108,7 +107,7 @@ impl Ingest {
             out_of_order_ms,
             budget: &budget,
             series_limit,
-            quotas,
+            quotas: Some(&self.quotas),
             accepts_new_series: room.is_some(),
             series_out_of_order_ms,
         };

@@ -74,21 +74,17 @@ impl Counter {
 
 /// The series that the nodes have applied, and those that they have in flight.
 fn sum(reports: &[(NodeId, QuotaReply)]) -> (u64, u64) {
-    let (mut shards, mut in_flight, mut of_earlier_releases) = (BTreeMap::<u64, (bool, u64)>::new(), 0, 0);
+    let (mut shards, mut in_flight) = (BTreeMap::<u64, (bool, u64)>::new(), 0);
     for (_, report) in reports {
         let led: u64 = report.replicas.iter().filter(|it| it.is_leader).map(|it| it.series).sum();
-        let rest = if report.replicas.is_empty() { &mut of_earlier_releases } else { &mut in_flight };
-        *rest += report.active.saturating_sub(led);
+        in_flight += report.active.saturating_sub(led);
         for replica in &report.replicas {
             // A leader goes first, because a follower may have applied series that the leader reported as in flight.
             let best = shards.entry(replica.group).or_default();
             *best = (replica.is_leader, replica.series).max(*best);
         }
     }
-    let [led, others] =
-        [true, false].map(|is_led| shards.values().filter(|it| it.0 == is_led).map(|it| it.1).sum::<u64>());
-    // Earlier releases do not tell which of the other shards they lead.
-    (led + others.max(of_earlier_releases), in_flight)
+    (shards.values().map(|(_, series)| series).sum(), in_flight)
 }
 
 #[cfg(test)]
@@ -157,7 +153,6 @@ mod tests {
             ("a follower has applied what is in flight", Some(report(0, 0, &[(false, 410), (true, 500)])), 910),
             ("no leader", Some(report(0, 0, &[(false, 400), (false, 500)])), 910),
             ("two leaders", Some(report(0, 0, &[(true, 400), (true, 500)])), 910),
-            ("a leader of an earlier release", Some(report(500, 0, &[])), 910),
             ("a silent leader", None, 900),
             ("a sealed leader", Some(report(0, 0, &[(false, 400), (true, 0)])), 410),
         ] {

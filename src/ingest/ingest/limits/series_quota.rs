@@ -22,7 +22,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::time::timeout;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::counter::Counter;
 use super::series_budget::SeriesBudgets;
@@ -123,7 +123,7 @@ impl SeriesQuotas {
         if limit == 0 || wanted == 0 {
             return (QuotaGrant { series: wanted, sequence }, GroupReply { series: wanted, ..GroupReply::default() });
         }
-        let QuotaReply { active, led_shards, replicas, .. } = self.local_usage(tenant);
+        let QuotaReply { active, replicas, .. } = self.local_usage(tenant);
         let request = QuotaRequest {
             tenant: tenant.as_str().to_owned(),
             node: self.me.0,
@@ -131,7 +131,6 @@ impl SeriesQuotas {
             active,
             wanted,
             limit,
-            led_shards,
             replicas,
             claims: all.claims.clone(),
             ..QuotaRequest::default()
@@ -267,10 +266,7 @@ impl SeriesQuotas {
             replicas.borrow().iter().filter(|it| it.is_leader).map(|it| it.series).sum()
         });
         let replicas = replicas.into_inner();
-        // Coordinators of earlier releases poll again when this changes.
-        let led_shards =
-            self.led_replicas().iter().fold(0, |all, shard| all ^ xxh3_64(&shard.group.id().0.to_le_bytes()));
-        QuotaReply { active, accounted, led_shards, replicas, ..QuotaReply::default() }
+        QuotaReply { active, accounted, replicas, ..QuotaReply::default() }
     }
 }
 

@@ -69,7 +69,7 @@ impl Ingest {
     /// Like [`Self::shape`], but rejects the series that the rules move.
     pub fn shape_imported(&self, tenant: &TenantId, batch: &mut Batch, bounds: &mut LabelBounds) -> Rejections {
         let mut rejected = self.relabel(tenant, Pass::All, batch, bounds).rejected;
-        for (name, rows) in self.take_marked(tenant, batch, self.moves_series()) {
+        for (name, rows) in self.take_marked(tenant, batch, true) {
             reject(
                 (batch, &rows),
                 &name,
@@ -115,15 +115,14 @@ impl Ingest {
         }
         let mut unmarked = String::new();
         Some(match unmark(&labels, &mut unmarked).filter(|_| has_rules) {
-            Some(name) if self.moves_series() => (name.to_owned(), unmarked),
-            Some(_) => (tenant.to_string(), unmarked),
+            Some(name) => (name.to_owned(), unmarked),
             None => (tenant.to_string(), labels),
         })
     }
 
     /// The rules of `to` that run on the series which it gets from `from`. Often both have those of `limits`.
     fn pass_after_move(&self, from: &TenantId, to: &TenantId) -> Option<Pass> {
-        // Nodes of earlier releases would store the same series under other labels.
+        // Nodes of 0.3.0 would store the same series under other labels.
         if self.distributor.context.views.current().protocol_level() < protocol::RULES_AFTER_MOVES {
             return None;
         }
@@ -132,11 +131,6 @@ impl Ingest {
             return to.has_shaping().then_some(Pass::All);
         }
         (!to.drop_labels.is_empty() && to.drop_labels != from.drop_labels).then_some(Pass::DropLabels)
-    }
-
-    /// Nodes of earlier releases would store the same series in the sender's tenant.
-    fn moves_series(&self) -> bool {
-        self.distributor.context.views.current().protocol_level() >= protocol::MOVED_SERIES
     }
 
     /// Removes the label that marks a moved series. If `moves`, takes these out of `batch`.
@@ -201,7 +195,7 @@ impl Mover<'_> {
 
     fn move_out(&mut self, from: &TenantId, batch: &mut Batch, moves: usize) {
         let (ingest, max) = (self.write.ingest, self.max_tenants);
-        for (name, rows) in ingest.take_marked(from, batch, ingest.moves_series()) {
+        for (name, rows) in ingest.take_marked(from, batch, true) {
             let rights = match moves > MAX_MOVES {
                 true => Err(format!("it has been moved {MAX_MOVES} times: correct the rules of the tenant {from}")),
                 false => self.write.rights_in(&name),

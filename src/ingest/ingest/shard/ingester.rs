@@ -31,7 +31,7 @@ use crate::ingest::limits::admit::describe;
 use crate::ingest::limits::series_budget::SeriesBudget;
 use crate::ingest::limits::series_quota::SeriesQuotas;
 use crate::ingest::outcome::{Reason, WriteOutcome};
-use crate::meta::{protocol, shard_of_group};
+use crate::meta::shard_of_group;
 use crate::model::time::format_duration_ms;
 use crate::model::{Batch, Epoch, ShardId, ShardKey, TenantId};
 use crate::raft::Group;
@@ -117,9 +117,9 @@ impl Shard {
         Self { id, epoch, state, group, queue }
     }
 
-    /// The entry that must precede a close or a delete at this protocol level, unless the shard has applied it.
-    pub(crate) fn upgrade_entry(&self, level: u32) -> Option<Bytes> {
-        let is_due = level >= protocol::CARRIED_EXEMPLARS && !self.state.lock_read().head.carries_exemplars();
+    /// The entry that must precede a close or a delete, unless the shard has applied it.
+    pub(crate) fn upgrade_entry(&self) -> Option<Bytes> {
+        let is_due = !self.state.lock_read().head.carries_exemplars();
         is_due.then(|| Bytes::from_static(CARRY_EXEMPLARS_ENTRY))
     }
 
@@ -327,9 +327,7 @@ impl Shard {
 
     /// OTLP and remote write 2.0 repeat their metadata in every request, where it can outweigh the samples.
     fn put_new_metadata(&self, request: IngestRequest<'_>, metadata: &[u32], section: &mut SectionBuilder) {
-        let views = request.quotas.filter(|_| !metadata.is_empty()).map(|quotas| &quotas.views);
-        let is_timed = views.is_some_and(|views| views.current().protocol_level() >= protocol::TIMED_METADATA);
-        section.metadata_sent_ms = is_timed.then(|| self.group.now_ms());
+        section.metadata_sent_ms = (!metadata.is_empty()).then(|| self.group.now_ms());
         // In chunks, so that `apply` does not wait long for the lock.
         for chunk in metadata.chunks(256) {
             let state = self.state.lock_read();

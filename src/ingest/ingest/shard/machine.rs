@@ -39,9 +39,8 @@ use super::totals::TotalsCommand;
 use crate::codec::Malformed;
 use crate::env::{LongLock, long_work};
 use crate::head::messages::{Queues, Record};
-use crate::head::{DeltaSection, Head, LateSamples, SharedHead, SnapshotFormat, Verdict};
+use crate::head::{DeltaSection, Head, LateSamples, SharedHead, Verdict};
 use crate::ingest::limits::series_budget::SeriesBudgets;
-use crate::meta::{Views, protocol};
 use crate::model::cold::CollectTree;
 use crate::model::{SeriesId, ShardKey, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
@@ -79,21 +78,13 @@ pub struct ShardMachine {
     state: SharedShard,
     /// The node's series counts. They include this replica's series until the shard is sealed or the machine dropped.
     budgets: SeriesBudgets,
-    /// Tells which snapshot formats all nodes can read. `apply` never reads it.
-    views: Option<Views>,
     capture: RunningCapture,
 }
 
 impl ShardMachine {
     /// `state` must be empty, and is shared with readers. The machine counts its series in `budgets`.
     pub fn new(state: SharedShard, budgets: SeriesBudgets) -> Self {
-        Self { state, budgets, views: None, capture: RunningCapture::default() }
-    }
-
-    /// Lets snapshots use the formats of the cluster's protocol level.
-    pub fn with_views(mut self, views: Views) -> Self {
-        self.views = Some(views);
-        self
+        Self { state, budgets, capture: RunningCapture::default() }
     }
 }
 
@@ -148,12 +139,7 @@ impl StateMachine for ShardMachine {
     }
 
     fn snapshot(&mut self) -> io::Result<SnapshotWriter> {
-        let level = self.views.as_ref().map_or(0, |views| views.current().protocol_level());
-        let format = SnapshotFormat {
-            has_retired: level >= protocol::RETIRED_SERIES,
-            has_symbols: level >= protocol::SNAPSHOT_SYMBOLS,
-        };
-        Ok(self.capture.begin(&self.state, format))
+        Ok(self.capture.begin(&self.state))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {

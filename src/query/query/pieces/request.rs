@@ -63,7 +63,7 @@ impl QueryEvaluator<'_> {
             sizes: work.division.sizes.clone().map(|sizes| Sizes {
                 series: sizes.series,
                 side_bytes: sizes.side_bytes,
-                has_cuts: sizes.has_cuts,
+                has_cuts: true,
             }),
             small_series: route.small_series(),
             tasks,

@@ -122,7 +122,6 @@ impl QueryEvaluator<'_> {
         let sizes = share.sizes.clone().map(|sizes| Sizes {
             series: sizes.series,
             side_bytes: sizes.side_bytes,
-            has_cuts: sizes.has_cuts,
             part_factor: 0,
         });
         let division = engine.divide(ast, Times::Range(request.grid), sizes).map_err(invalid)?;

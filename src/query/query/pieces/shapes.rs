@@ -175,8 +175,7 @@ impl QueryEvaluator<'_> {
         let may_tie = plan.nodes.iter().any(|node| matches!(node.op, Op::Aggregate { op: A::Topk | A::Bottomk, .. }));
         let has_slices = !may_tie && plan.grid.span_ms() > 2 * DAY_MS && engine.reach(&self.ast, plan.grid).is_ok();
         let side_bytes = if has_slices { u64::MAX } else { self.active.budget.remaining() / SIDE_DIVISOR };
-        let has_cuts = self.source.querier.meta.current().protocol_level() >= protocol::CUT_OPERATORS;
-        Sizes { series, side_bytes, has_cuts, part_factor }
+        Sizes { series, side_bytes, part_factor }
     }
 
     fn evaluate_divided(

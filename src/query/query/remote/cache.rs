@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::avoided::AvoidedNodes;
 use crate::config::Role;
-use crate::meta::{self, protocol};
+use crate::meta::{self};
 use crate::model::NodeId;
 use crate::proto::v1::{ReadFileReply, ReadFileRequest};
 use crate::store::cache::{MAX_FETCH_BYTES, RemoteCaches};
@@ -48,7 +48,7 @@ impl CacheClient {
 
     fn owner(&self, file: &Path) -> Option<NodeId> {
         let (state, probes, now) = (self.meta.views.current(), self.meta.peers.probes(), self.meta.clock.monotonic());
-        let zone = &state.nodes.get(&self.me).filter(|_| state.protocol_level() >= protocol::SHARED_CACHE)?.zone;
+        let zone = &state.nodes.get(&self.me)?.zone;
         let avoided = self.avoided.at(now);
         let is_usable =
             |node: &NodeId| *node == self.me || (probes.is_alive(*node, now, MAX_PROBE_AGE) && !avoided.contains(node));

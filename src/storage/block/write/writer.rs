@@ -111,7 +111,13 @@ impl BufferedRows {
 }
 
 impl BlockWriter {
-    /// Begins a block of version 1, in memory.
+    /// Begins a block whose files go to `scratch`.
+    pub fn spooled(options: WriterOptions, scratch: Scratch) -> Result<Self> {
+        Self::with_version(options, Version::V2, scratch)
+    }
+
+    /// Begins a block of version 1 in memory, for the tests of its readers.
+    #[cfg(any(test, feature = "testkit"))]
     pub fn new(options: WriterOptions) -> Result<Self> {
         Self::with_version(options, Version::V1, Scratch::default())
     }
@@ -362,14 +368,15 @@ impl BlockWriter {
         Error::Encode { block: self.options.block.to_string(), source }
     }
 
-    /// Writes the remaining rows and returns the encoded files.
+    /// Like [`BlockWriter::close`], for a block of version 1.
+    #[cfg(any(test, feature = "testkit"))]
     pub fn finish(mut self) -> Result<EncodedBlock> {
         assert!(self.files.version == Version::V1, "BUG: a block of a later version ends with `close`");
         let block = self.try_close().map_err(|source| self.encode_error(source))?;
         block.into_encoded(self.options.block.clone()).map_err(|e| self.encode_error(e.into()))
     }
 
-    /// Like [`BlockWriter::finish`], for a block of any version. The files stay in their spools.
+    /// Writes the remaining rows. The files stay in their spools.
     pub fn close(mut self) -> Result<FinishedBlock> {
         self.try_close().map_err(|source| self.encode_error(source))
     }

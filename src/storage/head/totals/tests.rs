@@ -10,7 +10,7 @@ use crate::head::HeadOptions;
 use crate::model::histogram::CUSTOM_BUCKETS_SCHEMA;
 use crate::model::time::WINDOW_MS;
 use crate::model::{Columns, Histogram, Matcher, Span};
-use metrolith_fixtures::golden::golden;
+use metrolith_fixtures::golden::released;
 
 /// The times of these tests are milliseconds after this one.
 const T0: i64 = 1000 * WINDOW_MS;
@@ -151,7 +151,7 @@ fn histograms_merge_at_the_coarser_scale_of_those_with_buckets() {
         assert_eq!(add_histogram(head, (n, n + 1), point), Verdict::Duplicate);
     }
     assert_eq!(counts(head), [0.0, 0.0, 7.0, 31.0, 31.0]);
-    let bytes = golden("head_snapshot_totals_1.bin", &snapshot(head));
+    let bytes = released("head_snapshot_totals_1.bin");
     let head = &mut Head::restore(&mut &bytes[..], 1).unwrap();
     add_histogram(head, (4, 5), histogram(8, 1, &[32.0]));
     let total = stored(head).1.pop().unwrap();
@@ -245,7 +245,7 @@ fn a_total_knows_its_retries_across_an_upgrade_and_until_their_window_ends() {
         [0, 19, 20].map(|n| add_at(head, HOUR, point(n), 1.0)),
         [Verdict::TooOld, Verdict::Duplicate, Verdict::Accepted]
     );
-    let head = &mut Head::restore(&mut &golden("head_snapshot_totals_2.bin", &snapshot(head))[..], 1).unwrap();
+    let head = &mut Head::restore(&mut &released("head_snapshot_totals_2.bin")[..], 1).unwrap();
     head.expire_totals(T0 + 2 * HOUR);
     assert_eq!(add(head, point(20), 1.0), Verdict::Duplicate, "from a node that has not seen the new level");
     assert_eq!([18_000, 20].map(|n| add_at(head, 6 * HOUR, point(n), 1.0)), [Verdict::Accepted, Verdict::TooOld]);

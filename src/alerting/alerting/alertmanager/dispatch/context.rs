@@ -17,7 +17,6 @@ use crate::alerting::ruler::group_task::RulerContext;
 use crate::alertmanager::receivers::Sender;
 use crate::config::LiveConfig;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock};
-use crate::meta::protocol;
 use crate::model::{Labels, NodeId, TenantId};
 
 #[derive(metrolith_macros::SendSync)]
@@ -65,8 +64,7 @@ impl Context {
 
     /// A drill sends nothing, so even its death leaves nothing to resolve.
     pub(super) fn claims_list_alerts(&self, tenant: &TenantId) -> bool {
-        let cluster = self.service.client().meta.views.current();
-        cluster.withheld(tenant).is_none() && cluster.protocol_level() >= protocol::UNCONFIRMED_ALERTS
+        self.service.client().meta.views.current().withheld(tenant).is_none()
     }
 
     pub(super) fn promoted_ms(&self, tenant: &TenantId) -> Option<i64> {

@@ -26,7 +26,6 @@ use crate::alerting::replicated::owners::Owners;
 use crate::alertmanager::alert::{Annotations, PostedAlert};
 use crate::env::disk::Disk;
 use crate::error::{Error, Kind};
-use crate::meta::protocol;
 use crate::model::{Labels, NodeId, TenantId};
 
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -126,18 +125,11 @@ impl Dispatcher {
         if self.is_unserved.load(Ordering::Relaxed) { Err(Error::new(Kind::Unavailable, UNSERVED)) } else { Ok(()) }
     }
 
-    fn has_level(&self) -> bool {
-        self.service.client().meta.views.current().protocol_level() >= protocol::ALERTMANAGER
-    }
-
     async fn observe(&self) {
         let (context, state, mut observer) = (&self.context, &self.service.client().state, Observer::default());
         let mut warn_at = context.clock.monotonic() + WARNING_INTERVAL;
         loop {
             next_tick(&*context.clock).await;
-            if !self.has_level() {
-                continue;
-            }
             let now = context.clock.monotonic();
             let validity = self.service.client().deadline(PROBE_TIMEOUT);
             let has_majority = context.is_current() || self.probed_at.lock().is_some_and(|at| now < at + validity);
@@ -168,7 +160,7 @@ impl Dispatcher {
                     *self.probed_at.lock() = Some(context.clock.monotonic());
                 }
                 sleep(PROBE_INTERVAL).await;
-            } else if self.has_level() && context.standing.borrow().mode != Mode::Stopping {
+            } else if context.standing.borrow().mode != Mode::Stopping {
                 announce(client, context.me, true).await;
                 // Ids are sequential, so a lower one that meta lacks was removed.
                 let meta = client.meta.views.current();

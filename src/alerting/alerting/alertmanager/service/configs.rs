@@ -19,11 +19,9 @@ use super::rates::BYTES_PER_ALERT;
 use crate::alerting::alertmanager::messages::{SetConfig, SetFile};
 use crate::alerting::alertmanager::state::{Changes, StoredConfig};
 use crate::alertmanager::config::{Config, Source};
-use crate::alertmanager::receivers;
 use crate::alertmanager::section::Trust;
 use crate::config::Role;
 use crate::error::{Error, Kind};
-use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 
 /// How often the file is read. Kubernetes replaces a mounted Secret without a signal.
@@ -67,15 +65,10 @@ impl Service {
         let validate = move || {
             // The work goes on if the client hangs up.
             let (_permit, source) = (permit, Source { text, templates });
-            let integrations = Config::compile(&source, &trust)?.receivers.into_iter().flat_map(|r| r.integrations);
-            let newest_kind = integrations.map(|integration| integration.kind).max();
-            Ok((StoredConfig::new(source.text, source.templates), newest_kind))
+            Config::compile(&source, &trust)?;
+            Ok(StoredConfig::new(source.text, source.templates))
         };
-        let (config, newest_kind) = compute("validating a configuration", validate).await?.map_err(invalid)?;
-        // An earlier release could not compile it, and would send none of the tenant's notifications.
-        if newest_kind > Some(receivers::Kind::WeChat) {
-            self.client().meta.views.current().require_level(protocol::MORE_RECEIVERS)?;
-        }
+        let config = compute("validating a configuration", validate).await?.map_err(invalid)?;
         self.propose_config(tenant, Some(&config), false).await
     }
 

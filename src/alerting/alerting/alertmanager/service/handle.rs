@@ -99,7 +99,6 @@ impl Service {
 
     /// Like [`Self::view`], after waiting for all acknowledged changes if there is a majority.
     pub async fn read(&self, tenant: &TenantId) -> Result<Arc<TenantState>, Error> {
-        self.majority.require_level()?;
         self.majority.catch_up_if_possible().await;
         Ok(self.view(tenant))
     }

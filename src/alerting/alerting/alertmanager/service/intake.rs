@@ -42,7 +42,6 @@ impl Service {
 
     /// Like [`Self::post_alerts`], without the rate limit.
     pub(crate) async fn post_rule_alerts(&self, tenant: &TenantId, posted: Vec<PostedAlert>) -> Result<(), Error> {
-        self.majority.require_level()?;
         let now = self.now_ms();
         let timeout_ms = match self.config(tenant).await {
             Ok(Some(compiled)) => compiled.config.resolve_timeout_ms,

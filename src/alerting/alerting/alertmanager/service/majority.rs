@@ -16,7 +16,6 @@ use crate::alerting::replicated::client::Client;
 use crate::alerting::replicated::command::Command;
 use crate::alerting::replicated::state::CommandRejection;
 use crate::error::{Error, Kind};
-use crate::meta::protocol::ALERTMANAGER;
 
 /// Longer than an election, and shorter than the ten seconds after which Prometheus gives up.
 pub(super) const REQUEST_WAIT: Duration = Duration::from_secs(5);
@@ -48,23 +47,16 @@ impl Majority {
         }
     }
 
-    pub(super) fn require_level(&self) -> Result<(), Error> {
-        let is_recorded = self.client.state.read().level >= ALERTMANAGER;
-        if is_recorded { Ok(()) } else { self.client.meta.views.current().require_level(ALERTMANAGER) }
-    }
-
     pub(super) async fn propose<C: Command<CommandReply: Send> + Sync>(
         &self,
         command: &C,
         wait: Duration,
     ) -> Result<Result<C::CommandReply, CommandRejection>, Error> {
-        self.require_level()?;
         self.retry(wait, &|| self.client.propose(command).boxed()).await.inspect(|_| self.mark_found())
     }
 
     /// Waits until the local replica has every acknowledged change.
     pub(super) async fn catch_up(&self, wait: Duration) -> Result<(), Error> {
-        self.require_level()?;
         self.retry(wait, &|| self.client.barrier().boxed()).await
     }
 

@@ -16,7 +16,7 @@ use crate::alerting::ruler::group_task::hold_rules;
 use crate::alerting::ruler::write_queue::{Attempt, Budget, Store, WriteQueue};
 use crate::alerting::ruler::writer::GroupWriter;
 use crate::alerting::{GroupKey, GroupOrigin, Metrics};
-use crate::meta::protocol::{ALERTING_SECTIONS, LAYERED_STEPS};
+use crate::meta::protocol::{ALERTING_SECTIONS, OLDEST};
 use crate::model::TenantId;
 use crate::peers::Timing;
 
@@ -202,7 +202,7 @@ fn a_step_back_is_a_gap_of_its_length() {
 
 #[test]
 fn steps_are_rearranged_between_slots_and_outlast_a_reload_and_a_snapshot() {
-    let (mut fixture, key, slot) = evaluated(LAYERED_STEPS);
+    let (mut fixture, key, slot) = evaluated(OLDEST);
     let arrange = |fixture: &mut Fixture, layers: &[u32]| {
         let base = base(&key, &fixture.handle.group(&key).unwrap());
         fixture.run(&ArrangeSteps::new(&base, layers))

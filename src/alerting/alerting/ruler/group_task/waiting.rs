@@ -22,7 +22,6 @@ use crate::alerting::ruler::waits::recheck_delay_ms;
 use crate::config::scrape::ScrapeConfig;
 use crate::error::Error;
 use crate::ingest::lag::MAX_LAG_MS;
-use crate::meta::protocol;
 use crate::model::TimeRange;
 
 /// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
@@ -174,7 +173,7 @@ impl RulerContext {
         let from = group.position?.slot;
         let to = key.grid(&group.definition).slot_at(self.clock.now_ms() - OUTAGE_TOLERANCE_MS);
         let is_out = || self.liveness.shards_available_since_ms(&group.definition.tenants_read(key)).is_none();
-        (to > from && is_out() && self.supports(protocol::ALERTING_SECTIONS)).then_some(SlotGap { from, to })
+        (to > from && is_out()).then_some(SlotGap { from, to })
     }
 
     /// The last slot to skip, if `slot` fell in the outage that ended at `since`.

@@ -24,17 +24,13 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(level: u32) -> Self {
+    fn new() -> Self {
         Self {
             nodes: Default::default(),
-            state: State { level, ..State::default() },
+            state: State { level: protocol::CURRENT, ..State::default() },
             now: START,
             available_since: START,
         }
-    }
-
-    fn are_named(&self) -> bool {
-        self.state.level >= protocol::NAMED_SENDERS
     }
 
     /// A request through a proxy, with one series for each site and job.
@@ -83,14 +79,13 @@ impl Cluster {
         for _ in 0..seconds {
             self.now += 1;
             send(self);
-            let (now_ms, are_named) = (self.now * 1000, self.are_named());
+            let now_ms = self.now * 1000;
             self.state.nodes.insert(
                 NodeId(1),
                 Pulse { now_ms, available_since_ms: self.available_since * 1000, ..Pulse::default() },
             );
             for node in &mut self.nodes {
-                let reports =
-                    node.take_reports(&TenantId::anonymous(), &self.state.senders, are_named, &|_, it| Some(it));
+                let reports = node.take_reports(&TenantId::anonymous(), &self.state.senders, &|_, it| Some(it));
                 dispatch::apply(&mut self.state, 1, &Command::encode(&RecordArrivals { now_ms, reports })).unwrap();
             }
         }
@@ -98,10 +93,7 @@ impl Cluster {
 
     /// As a third node sees them.
     fn senders(&self) -> Vec<Sender> {
-        LocalSenders::default()
-            .all(&TenantId::anonymous(), &self.state.senders, self.are_named(), self.now * 1000)
-            .cloned()
-            .collect()
+        LocalSenders::default().all(&TenantId::anonymous(), &self.state.senders, self.now * 1000).cloned().collect()
     }
 
     fn wait(&self, expr: &str) -> i64 {
@@ -118,7 +110,7 @@ impl Cluster {
 
 #[test]
 fn senders_behind_one_proxy_are_told_apart_by_their_labels() {
-    let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+    let mut cluster = Cluster::new();
     cluster.run(10, |c| [("east", "a"), ("east", "b"), ("west", "a")].into_iter().for_each(|one| c.send(&[one], 0)));
     assert_eq!(cluster.senders().len(), 3);
     cluster.run(100, |c| {
@@ -142,7 +134,7 @@ fn senders_behind_one_proxy_are_told_apart_by_their_labels() {
 #[test]
 fn rules_do_not_wait_for_each_pod_of_a_rollout_but_for_each_sender_with_a_queue() {
     for (lag, expected) in [(0, 0), (5, 34)] {
-        let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+        let mut cluster = Cluster::new();
         cluster.run(100, |c| ["a", "b"].into_iter().for_each(|job| c.send(&[("east", job)], lag)));
         cluster.run(100, |c| c.send(&[("east", "b")], lag));
         cluster.run(30, |_| {});
@@ -153,7 +145,7 @@ fn rules_do_not_wait_for_each_pod_of_a_rollout_but_for_each_sender_with_a_queue(
 #[test]
 fn senders_that_others_replace_have_ended_but_those_of_an_outage_have_not() {
     for has_successors in [true, false] {
-        let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+        let mut cluster = Cluster::new();
         let send = |c: &mut Cluster, pods: &[&str]| pods.iter().for_each(|pod| c.send(&[("east", pod)], 2));
         cluster.run(100, |c| send(c, &["a", "b", "c", "stays"]));
         cluster.run(30, |c| send(c, if has_successors { &["d", "e", "f", "stays"] } else { &["stays"] }));
@@ -165,30 +157,10 @@ fn senders_that_others_replace_have_ended_but_those_of_an_outage_have_not() {
 }
 
 #[test]
-fn the_wait_does_not_lapse_when_the_cluster_reaches_the_level() {
-    let mut cluster = Cluster::new(protocol::NAMED_SENDERS - 1);
-    cluster.run(100, |c| c.send(&[("east", "a")], 8));
-    cluster.state.level = protocol::NAMED_SENDERS;
-    assert_eq!(cluster.wait("up"), 8);
-    cluster.run(20, |c| c.send(&[("east", "a")], 8));
-    assert_eq!((cluster.wait("up"), cluster.senders().len()), (8, 1));
-}
-
-#[test]
-fn earlier_releases_get_no_field_that_they_would_drop() {
-    let mut cluster = Cluster::new(protocol::NAMED_SENDERS - 1);
-    cluster.run(100, |c| c.send(&[("east", "a")], 8));
-    cluster.run(20, |c| c.send(&[("east", "a")], 100));
-    let [sender] = &cluster.senders()[..] else { panic!("expected one sender") };
-    assert_eq!(*sender, Sender { late_arrivals: sender.late_arrivals, ..sender.unnamed() });
-    assert_eq!(cluster.wait("up"), 27);
-}
-
-#[test]
 fn a_backlog_marks_the_results_that_were_recorded_without_it_until_they_are_replaced() {
     // How far the group has come, and since when the cluster has been available.
     for (recorded, available, is_late) in [(190, 0, true), (100, 0, false), (190, 190, false)] {
-        let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+        let mut cluster = Cluster::new();
         cluster.run(100, |c| c.send(&[("west", "a")], 0));
         cluster.run(100, |_| {});
         let key = cluster.record_until(recorded);
@@ -217,7 +189,7 @@ fn a_peer_with_endless_label_names_is_one_sender() {
 #[test]
 fn after_its_first_request_a_sender_with_a_queue_delays_results_but_no_page() {
     for (lag, expected) in [(4, Verdict::WaitForOverdue), (0, Verdict::Evaluate)] {
-        let mut cluster = Cluster::new(protocol::NAMED_SENDERS);
+        let mut cluster = Cluster::new();
         let verdict = |c: &Cluster, expr| judge(&c.sources(expr), TimeRange::new(0, c.now * 1000), c.now * 1000);
         cluster.run(1, |c| c.send(&[("east", "a")], lag));
         cluster.run(4, |_| {});
@@ -229,22 +201,20 @@ fn after_its_first_request_a_sender_with_a_queue_delays_results_but_no_page() {
 
 #[test]
 fn a_replaced_replica_that_fills_the_gap_marks_the_results_and_is_not_awaited() {
-    for (level, expected) in [(protocol::NAMED_SENDERS, vec![[120, 190]]), (protocol::NAMED_SENDERS - 1, vec![])] {
-        let mut cluster = Cluster::new(level);
-        cluster.run(200, |_| {});
-        cluster.record_until(190);
-        for lag in [80, 50] {
-            let request = Request::of_fill(&cluster.batch(&[("east", "a")], lag), cluster.now * 1000).unwrap();
-            cluster.nodes[0].record_fill(&TenantId::anonymous(), &Peer::new("10.0.0.2", "Prometheus/3"), &request);
-        }
-        cluster.run(1, |_| {});
-        assert_eq!((cluster.late_periods(), cluster.senders()), (expected, Vec::new()));
+    let mut cluster = Cluster::new();
+    cluster.run(200, |_| {});
+    cluster.record_until(190);
+    for lag in [80, 50] {
+        let request = Request::of_fill(&cluster.batch(&[("east", "a")], lag), cluster.now * 1000).unwrap();
+        cluster.nodes[0].record_fill(&TenantId::anonymous(), &Peer::new("10.0.0.2", "Prometheus/3"), &request);
     }
+    cluster.run(1, |_| {});
+    assert_eq!((cluster.late_periods(), cluster.senders()), (vec![[120, 190]], Vec::new()));
 }
 
 #[test]
 fn the_senders_of_all_tenants_are_bounded_and_each_tenant_keeps_a_few() {
-    let (mut local, batch) = (LocalSenders::default(), Cluster::new(0).batch(&[("east", "a")], 0));
+    let (mut local, batch) = (LocalSenders::default(), Cluster::new().batch(&[("east", "a")], 0));
     let request = Request::of(&batch, START * 1000).unwrap();
     let counts = ["a", "b", "c", "d"].map(|name| {
         let tenant = TenantId::new(name).unwrap();

@@ -17,7 +17,7 @@ use futures::future::join_all;
 use crate::api::http::app::App;
 use crate::api::http::reply::{ApiError, ErrorType, no_data};
 use crate::env::work::spawn;
-use crate::meta::{self, protocol};
+use crate::meta::{self};
 use crate::model::cold::CollectTree;
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::FlushRequest;
@@ -75,9 +75,6 @@ async fn flush_shards(app: &App) -> Result<(), ApiError> {
 /// Flushes the history that waits in the heads of the reachable nodes. A failure is only logged: the nodes flush it later.
 pub(super) async fn flush_history(app: &App) {
     let (state, peers) = (app.cluster.views.current(), &app.cluster.peers);
-    if state.protocol_level() < protocol::LOGGED_HISTORY {
-        return;
-    }
     let flush_on = async |node: NodeId| {
         let request = FlushRequest { is_history_only: true };
         let result = match peers.me().is_some_and(|me| me.node == node) {

@@ -23,7 +23,6 @@ use crate::api::http::status::tenant_survey::TenantSurvey;
 use crate::compact::expiry::retention_id;
 use crate::env::work::{run_blocking, spawn};
 use crate::error::Error;
-use crate::meta::protocol;
 use crate::model::TenantId;
 use crate::raft::GroupId;
 use crate::recovery::messages::Settings;
@@ -169,8 +168,7 @@ pub(super) async fn accept_loss(
 }
 
 /// `GET /archive/settings`: receivers are encrypted or left out, as in the bucket.
-pub(super) async fn settings(State(app): State<App>, Extension(recovery): Service) -> Result<Vec<u8>, ApiError> {
-    app.cluster.views.current().require_level(protocol::RECOVERY).map_err(|e| ApiError::of(&e))?;
+pub(super) async fn settings(Extension(recovery): Service) -> Result<Vec<u8>, ApiError> {
     recovery.archive_everywhere().await.map_err(|e| ApiError::of(&e))?;
     // An object may just have been replaced.
     let settings = recovery.archived_settings().await.map_err(|e| ApiError::new(ErrorType::Unavailable, e.message))?;

@@ -20,7 +20,6 @@ use crate::api::http::access::WebConfig;
 use crate::api::http::app::App;
 use crate::api::http::reply::plain_error;
 use crate::api::http::rules::ruler;
-use crate::meta::protocol;
 
 /// The release whose API this is. Clients choose their behaviour by it.
 const VERSION: &str = "0.34.0";
@@ -65,12 +64,8 @@ pub(super) async fn healthy(State(app): State<App>) -> (StatusCode, &'static str
 }
 
 pub(super) async fn ready(State(app): State<App>) -> Response {
-    let problem = match app.ready.stopping().now_or_never() {
-        Some(()) => Some("this node is stopping".to_owned()),
-        None => app.cluster.views.current().require_level(protocol::ALERTMANAGER).err().map(|e| e.to_string()),
-    };
-    match problem {
-        Some(problem) => plain_error(StatusCode::SERVICE_UNAVAILABLE, problem),
+    match app.ready.stopping().now_or_never() {
+        Some(()) => plain_error(StatusCode::SERVICE_UNAVAILABLE, "this node is stopping".to_owned()),
         None => healthy(State(app)).await.into_response(),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! *Terms:* a *move* is a difference between the nodes of a group's voters and those of its placement.
 //!
-//! *Invariants:* a node that is slow, silent or of an earlier release has no report, and causes no error.
+//! *Invariants:* a node that is slow or silent has no report, and causes no error.
 //!
 //! *Not here:* the content of a report (`api::report`), the rest of the status (`cluster`).
 

@@ -1,6 +1,6 @@
 //! Asks one node or all of them about their queries, so that a load balancer does not decide what a client sees.
 //!
-//! *Invariants:* a node that is silent or of an earlier release is named in a warning, and fails no list.
+//! *Invariants:* a node that is silent is named in a warning, and fails no list.
 //!
 //! *Not here:* the answer of a node (`api::query_lists`).
 
@@ -84,7 +84,7 @@ pub(super) async fn ask(
     // The reason may hold an internal address, which is not for tenants.
     let unavailable = |reason: String| {
         tracing::debug!(node = name, reason, "cannot ask a node about its queries");
-        let message = format!("the queries of node {name} are out of reach: it is silent or runs an earlier release");
+        let message = format!("the queries of node {name} are out of reach: it is silent");
         ApiError::new(ErrorType::Unavailable, message)
     };
     let request = json!([tenant.map(TenantId::as_str), question]).to_string().into();

@@ -1,6 +1,6 @@
 //! Compares the settings in effect on the nodes of the cluster.
 //!
-//! *Invariants:* a node that is silent or of an earlier release is listed as such, and causes no error or difference.
+//! *Invariants:* a node that is silent is listed as such, and causes no error or difference.
 //!
 //! *Not here:* which settings a node reports (`api::report`).
 
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::api::http::app::App;
 use crate::api::http::reply::success;
 use crate::api::report::settings_report;
-use crate::meta::{Node, protocol};
+use crate::meta::Node;
 use crate::model::NodeId;
 use crate::model::cold::CollectTree;
 use crate::proto::v1::SettingsReport;
@@ -36,11 +36,7 @@ pub(super) async fn list(State(app): State<App>) -> Response {
     let replies = join_all(nodes.iter().map(|node| report_of(&app, node.id))).await;
     let (mut descriptions, mut reports) = (Vec::new(), Vec::new());
     for (node, reply) in nodes.into_iter().zip(replies) {
-        let state = match reply {
-            Some(_) => "compared",
-            None if protocol::level_of(&node.version) < protocol::SETTINGS_REPORTS => "outdated",
-            None => "silent",
-        };
+        let state = if reply.is_some() { "compared" } else { "silent" };
         descriptions.push(json!({"id": node.id, "name": node.name, "state": state}));
         reports.extend(reply.map(|report| (node.id, report)));
     }

@@ -89,7 +89,7 @@ impl TenantSurvey {
     }
 }
 
-/// Returns `None` if the node is silent or runs an earlier release.
+/// Returns `None` if the node is silent.
 async fn load_on(app: &App, node: NodeId, request: TenantLoadRequest) -> Option<TenantLoadReply> {
     let peers = &app.cluster.peers;
     if peers.me().is_some_and(|me| me.node == node) {

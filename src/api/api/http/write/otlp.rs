@@ -24,7 +24,6 @@ use crate::api::http::tenant::Tenant;
 use crate::config::Feature;
 use crate::ingest::Origin;
 use crate::ingest::decode::otlp::{Encoding, Options, OtlpError, PartialSuccess, decode};
-use crate::meta::protocol;
 use crate::model::TenantId;
 
 const PROTOBUF: &str = "application/x-protobuf";
@@ -59,14 +58,11 @@ async fn store(
     let ingest = Arc::clone(&app.ingest);
     let received = receive(app, (Origin::Otlp, tenant), request, move |body, builder, _| {
         let (loaded, query) = (ingest.config.reloaded(), &ingest.config.query);
-        let deltas = ingest.distributor.context.views.current().require_level(protocol::DELTAS);
         let options = Options {
             settings: &loaded.config.otlp,
             type_and_unit_labels: query.features.has(Feature::TypeAndUnitLabels),
             lookback_ms: query.lookback_delta.as_millis() as i64,
-            marks_deltas: ingest.distributor.context.views.current().protocol_level() >= protocol::TIMED_DELTAS,
             tells_senders_apart: ingest.tells_senders_apart(),
-            delta_obstacle: deltas.err().map(|e| e.to_string()),
         };
         decode((encoding, body), &options, &ingest.decode_limits, builder).map_err(|e| match e {
             OtlpError::Malformed(_) => WriteFailure::with_status(StatusCode::BAD_REQUEST, e.to_string()),

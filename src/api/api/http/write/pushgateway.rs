@@ -35,7 +35,6 @@ use crate::error::{Error, Kind};
 use crate::exposition::Format;
 use crate::exposition::families::{Families, metadata_of, without_metadata};
 use crate::ingest::thanos;
-use crate::meta::protocol;
 use crate::model::cold::Tree;
 use crate::model::{Labels, TenantId};
 
@@ -163,7 +162,6 @@ impl Change {
     async fn current_groups(&self) -> Result<Arc<Groups>, WriteFailure> {
         let client = &self.app.rules.context.client;
         let catch_up = async {
-            client.meta.views.current().require_level(protocol::PUSHED_GROUPS)?;
             client.wait_for_replica().await?;
             client.barrier().await
         };

@@ -67,14 +67,7 @@ pub fn decode_arbitrary(data: &[u8]) {
     let (tenant, limits) = (TenantId::anonymous(), DecodeLimits::for_body_size(1 << 20));
     for (settings, type_and_unit_labels) in [(&Otlp::default(), false), (&opposite, true)] {
         for encoding in [Encoding::Protobuf, Encoding::Json] {
-            let options = Options {
-                settings,
-                type_and_unit_labels,
-                lookback_ms: 300_000,
-                delta_obstacle: None,
-                marks_deltas: true,
-                tells_senders_apart: true,
-            };
+            let options = Options { settings, type_and_unit_labels, lookback_ms: 300_000, tells_senders_apart: true };
             let mut builder = BatchBuilder::new(&tenant);
             let Ok(report) = decode((encoding, data), &options, &limits, &mut builder) else { continue };
             let (batch, reported) = (&builder.batch, report.translated.iter().map(|entry| entry.samples as usize));

@@ -38,10 +38,6 @@ pub struct Options<'a> {
     pub type_and_unit_labels: bool,
     /// How far queries look back for a sample.
     pub lookback_ms: i64,
-    /// Why the cluster cannot add up deltas yet.
-    pub delta_obstacle: Option<String>,
-    /// Whether all nodes [`mark`] deltas.
-    pub marks_deltas: bool,
     /// Whether all nodes make up instances, and add the labels of scopes by default.
     pub tells_senders_apart: bool,
 }
@@ -215,10 +211,8 @@ impl<'a> Translator<'a> {
 
     /// Adds a metric's metadata and the labels that its points inherit, and returns its name.
     fn enter_metric(&mut self, at: &ProtoReader<'_>, metric: &Metric<'a>, shape: Shape) -> PointResult<Arc<str>> {
-        match (metric.temporality, &self.options.delta_obstacle) {
-            (None | Some(CUMULATIVE), _) | (Some(DELTA), None) => {}
-            (Some(DELTA), Some(obstacle)) => return refuse("temporality", format!("cannot add up deltas: {obstacle}")),
-            _ => return refuse("temporality", "aggregationTemporality must be 1 (delta) or 2 (cumulative)"),
+        if !matches!(metric.temporality, None | Some(CUMULATIVE | DELTA)) {
+            return refuse("temporality", "aggregationTemporality must be 1 (delta) or 2 (cumulative)");
         }
         let key = (metric.name, metric.unit, shape, metric.is_monotonic);
         let index = match self.families.get(&key) {
@@ -263,8 +257,7 @@ impl<'a> Translator<'a> {
             Some(DELTA) if !value.is_finite() || (metric.is_monotonic && value < 0.0) => {
                 return refuse("value", format!("a delta of {value} would spoil the total"));
             }
-            Some(DELTA) if self.options.marks_deltas => mark(delta_interval(point, origin), point, origin).to_row(),
-            Some(DELTA) => delta_interval(point, origin).to_row(),
+            Some(DELTA) => mark(delta_interval(point, origin), point, origin).to_row(),
             _ => (point.time_ms(), (point.start_ns / NANOS_PER_MS) as i64),
         };
         let (common, before) =

@@ -34,7 +34,7 @@ use crate::store::catalog::actions::TableSchema;
 
 const SHARDS: u32 = 2;
 const SERIES_LIMIT: u64 = 5;
-const NOW: i64 = 1_700_000_000_000;
+static NOW: std::sync::LazyLock<i64> = std::sync::LazyLock::new(|| clock().now_ms());
 
 struct Leader {
     ingest: Arc<Ingest>,
@@ -168,7 +168,7 @@ fn batch(series: std::ops::Range<u32>, value: f64) -> Batch {
     let mut batch = Batch::default();
     for n in series {
         let labels = Labels::from_pairs([("__name__", format!("m{n}"))]);
-        push(&mut batch, &TenantId::anonymous(), &labels, SampleRow { t: NOW, v: value, start: 0 });
+        push(&mut batch, &TenantId::anonymous(), &labels, SampleRow { t: *NOW, v: value, start: 0 });
     }
     batch
 }
@@ -324,7 +324,7 @@ async fn full_heads_accept_existing_and_recently_retired_series() {
     leader.ingest.gate.observe((1 << 30) + 1, 0);
     assert_eq!(store(1..3).await, (1, 1));
     for shard in leader.ingest.distributor.context.shards.all().iter() {
-        let start = crate::model::time::window_start(NOW);
+        let start = crate::model::time::window_start(*NOW);
         shard.group.propose(crate::ingest::shard::entry::close_entry(start)).await.unwrap();
         shard.group.propose(crate::ingest::shard::entry::flushed_entry(1, &[])).await.unwrap();
         assert_eq!(shard.state.read().head.stats().series, 0);

@@ -61,7 +61,7 @@ struct Judge<'a> {
     limits: &'a Limits,
     elections: &'a dyn HaElections,
     selectors: Option<u64>,
-    /// Nodes of earlier releases hold an election for every value, and record no standbys.
+    /// Nodes of 0.3.0 hold an election for every value, and record no standbys.
     goes_by_sender: bool,
     late_before: Option<i64>,
     /// The highest limit at which a new cluster has been refused, and the reason. Asking again would be in vain.

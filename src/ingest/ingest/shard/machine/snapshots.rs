@@ -13,7 +13,7 @@ use prost::Message;
 
 use super::SharedShard;
 use crate::env::{LongLock, long_work};
-use crate::head::{Capture, SnapshotFormat};
+use crate::head::Capture;
 use crate::ingest::shard::drop::decode_saved;
 use crate::ingest::shard::entry::{Command, RELEASE, SPLIT, SeriesRef, VERSION};
 use crate::ingest::shard::outbox::decode_update;
@@ -26,11 +26,11 @@ use crate::raft::SnapshotWriter;
 pub(super) struct RunningCapture(Weak<Mutex<Capture>>);
 
 impl RunningCapture {
-    pub(super) fn begin(&mut self, shared: &SharedShard, format: SnapshotFormat) -> SnapshotWriter {
+    pub(super) fn begin(&mut self, shared: &SharedShard) -> SnapshotWriter {
         self.complete(shared);
         let (state, shared) = (shared.lock_read(), Arc::clone(shared));
         let queues = state.head.outbox.queues.clone();
-        let (ledger, capture) = (state.ledger.encode(), Arc::new(Mutex::new(Capture::begin(&state.head, format))));
+        let (ledger, capture) = (state.ledger.encode(), Arc::new(Mutex::new(Capture::begin(&state.head))));
         self.0 = Arc::downgrade(&capture);
         let next_slice = move || {
             let state = shared.read();

@@ -67,7 +67,7 @@ impl Op {
 impl Division {
     /// `None` unless `id` is such an operator, and has an operand that is too large to hold.
     pub(super) fn cut(&self, id: NodeId) -> Option<Cut> {
-        self.sizes.as_ref().filter(|sizes| sizes.has_cuts)?;
+        self.sizes.as_ref()?;
         let (key, operands) = Key::of(&self.plan.node(id).op)?;
         let mut cut = Cut { operands: Vec::new(), estimated_parts: 0, key, loops: 0, depth: 0 };
         for (operand, chain) in operands.iter().filter_map(|operand| Some((*operand, self.large(*operand)?))) {

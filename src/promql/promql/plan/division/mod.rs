@@ -40,8 +40,6 @@ pub struct Sizes {
     pub series: Vec<u64>,
     /// The memory that one side may take.
     pub side_bytes: u64,
-    /// Whether all cluster nodes can evaluate the operands of a [`Cut`].
-    pub has_cuts: bool,
     /// Multiplies the estimated parts of sides and cuts. Zero stands for one part. Only the coordinator uses it.
     pub part_factor: u32,
 }

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::Export;
 use super::scan::{Encoded, Part, SeriesScan, WholeSeries};
 use crate::block::{
-    BlockFooters, BlockWriter, OpenBlock, PieceCache, Scratch, SeriesInput, StoredFile, StoredKind, Version,
-    WriterOptions, order,
+    BlockFooters, BlockWriter, OpenBlock, PieceCache, Scratch, SeriesInput, StoredFile, StoredKind, WriterOptions,
+    order,
 };
 use crate::error::{Error, Kind};
 use crate::head::{HeadPartKind, HeadReader, HeadSeries};
@@ -110,7 +110,7 @@ impl SeriesPage {
         let options = WriterOptions::flush(BlockName("page".into())).spanning(DAY_MS).for_tenant(tenant);
         let (options, scratch) =
             (WriterOptions { level: 1, series_level: 1, ..options }, Scratch::default().with_budget(WRITER_BYTES));
-        let mut writer = BlockWriter::with_version(options, Version::V2, scratch).map_err(storage_error)?;
+        let mut writer = BlockWriter::spooled(options, scratch).map_err(storage_error)?;
         let (mut next, mut bytes, mut count) = (last.clone(), 0, 0);
         while let Some(series) = scan.next().await? {
             let WholeSeries { labels, samples, exemplars } = &series;

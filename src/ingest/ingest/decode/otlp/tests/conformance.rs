@@ -76,10 +76,14 @@ fn requests_are_translated_as_by_prometheus() {
     for case in cases.as_array().unwrap() {
         println!("{}", case["name"]);
         let mut settings = case["settings"].as_object().cloned().unwrap_or_default();
-        let delta_obstacle = settings.remove("native_delta").is_none().then(String::new);
+        // Prometheus refuses deltas without this setting. Metrolith always takes them.
+        let has_deltas = case["request"].to_string().contains(r#""aggregationTemporality":1"#);
+        if settings.remove("native_delta").is_none() && has_deltas {
+            continue;
+        }
         let type_and_unit_labels = settings.remove("type_and_unit_labels").is_some();
         let settings = Otlp::deserialize(Value::Object(settings)).unwrap();
-        let options = Options { delta_obstacle, type_and_unit_labels, ..options(&settings) };
+        let options = Options { type_and_unit_labels, ..options(&settings) };
         let (batch, report) = decode_with(&case["request"].to_string(), &options).unwrap();
         // Prometheus refuses an invalid histogram only when it appends it. It stores 0 for a point without a value.
         let is_made_up = |sample: &Value| case["name"] == "gauge/no_value_is_zero" && sample["value"] == "0";

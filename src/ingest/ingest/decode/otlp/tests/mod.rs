@@ -23,14 +23,7 @@ use crate::model::{Batch, BatchBuilder, Labels, SeriesRow, TenantId};
 const REQUEST: &str = include_str!("request.json");
 
 fn options(settings: &Otlp) -> Options<'_> {
-    Options {
-        settings,
-        type_and_unit_labels: false,
-        lookback_ms: 300_000,
-        delta_obstacle: None,
-        marks_deltas: false,
-        tells_senders_apart: false,
-    }
+    Options { settings, type_and_unit_labels: false, lookback_ms: 300_000, tells_senders_apart: false }
 }
 
 fn decode_with(json: &str, options: &Options<'_>) -> Result<(Batch, Report), OtlpError> {
