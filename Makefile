@@ -1,5 +1,5 @@
 # verify changes no tracked file; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench peers buckets simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools dist api-check ui-lint ui-test ui-vendor bench peers buckets simulate fuzz chaos chaos-short upgrade old-cluster
 
 # Prints a heading, and the text after `##` of each target. The help must fit 24 lines of 100 columns.
 group = echo '$(1)'; for target in $(2); do \
@@ -232,3 +232,7 @@ twin-short: # the same day in four minutes, on the binaries of `make test-build`
 
 upgrade: ## a cluster of revision FROM, upgraded node by node under load
 	./scripts/upgrade.sh "$(FROM)" $(or $(SEED),1)
+
+old-cluster: ## nodes of revision FROM are kept apart from today's; RECORD=yes keeps a stopped cluster of it instead
+	old=$$(./scripts/old-binary.sh "$(FROM)") && METROLITH_OLD_BIN=$$old METROLITH_OLD_REVISION=$(FROM) \
+	  cargo test --locked --test e2e -- --ignored released::$(if $(RECORD),record,old_binary)

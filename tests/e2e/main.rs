@@ -41,6 +41,7 @@ mod otlp;
 mod pairs;
 mod prometheus;
 mod receivers;
+mod released;
 mod reports;
 mod retention;
 mod rules;

@@ -21,7 +21,8 @@ pub(crate) struct Setup {
     /// The limit on open files.
     max_open_files: Option<u32>,
     port: u16,
-    grpc_port: u16,
+    grpc: String,
+    binary: PathBuf,
 }
 
 impl Setup {
@@ -34,7 +35,9 @@ impl Setup {
             env: Vec::new(),
             max_open_files: None,
             port: free_port(),
-            grpc_port: free_port(),
+            grpc: format!("127.0.0.1:{}", free_port()),
+            // `METROLITH_BIN` selects another build, for measurements.
+            binary: std::env::var_os("METROLITH_BIN").unwrap_or(env!("CARGO_BIN_EXE_metrolith").into()).into(),
         }
     }
 
@@ -75,7 +78,15 @@ impl Setup {
 
     /// Returns the node's gRPC address.
     pub(crate) fn grpc(&self) -> String {
-        format!("127.0.0.1:{}", self.grpc_port)
+        self.grpc.clone()
+    }
+
+    pub(crate) fn with_grpc(self, address: &str) -> Self {
+        Self { grpc: address.to_owned(), ..self }
+    }
+
+    pub(crate) fn with_binary(self, binary: &Path) -> Self {
+        Self { binary: binary.to_owned(), ..self }
     }
 
     pub(crate) fn api(&self) -> Api {
@@ -83,9 +94,8 @@ impl Setup {
     }
 
     /// Assigns a new gRPC port and removes the `join` list.
-    pub(crate) fn with_new_grpc_port(mut self) -> Self {
-        self.grpc_port = free_port();
-        self.without_flag("join")
+    pub(crate) fn with_new_grpc_port(self) -> Self {
+        self.with_grpc(&format!("127.0.0.1:{}", free_port())).without_flag("join")
     }
 
     /// Starts the node, expects it to exit with code 2, and returns its log.
@@ -105,14 +115,11 @@ impl Setup {
 
     /// Starts the process without waiting for it.
     pub(crate) fn run(&self) -> Program {
-        // `METROLITH_BIN` selects another build, for measurements.
-        let default_binary = env!("CARGO_BIN_EXE_metrolith").into();
-        let program = std::env::var_os("METROLITH_BIN").unwrap_or(default_binary);
         let mut command = match self.max_open_files {
-            None => Command::new(program),
+            None => Command::new(&self.binary),
             Some(max_open_files) => {
                 let mut shell = Command::new("sh");
-                shell.args(["-c", &format!("ulimit -n {max_open_files}; exec \"$0\" \"$@\"")]).arg(program);
+                shell.args(["-c", &format!("ulimit -n {max_open_files}; exec \"$0\" \"$@\"")]).arg(&self.binary);
                 shell
             }
         };
