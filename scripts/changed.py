@@ -15,20 +15,20 @@ import sys
 OUTSIDE = {
     "Cargo.": ["metrolith-model", "metrolith-macros"],
     "clippy.toml": ["metrolith-model"],
-    "proto/": ["metrolith-wire"],
+    "proto/": ["metrolith-formats"],
     "tests/golden/": ["metrolith-fixtures"],
-    "fuzz/corpus/": ["metrolith-wire"],
-    "deploy/compose/": ["metrolith-wire"],
-    "docs/monitoring.md": ["metrolith-wire"],
-    "docs/runbook.md": ["metrolith-wire"],
+    "fuzz/corpus/": ["metrolith-formats"],
+    "deploy/compose/": ["metrolith-env"],
+    "docs/monitoring.md": ["metrolith-env"],
+    "docs/runbook.md": ["metrolith-env"],
     "ui/": ["metrolith-api"],
 }
 
 # The test programs of `make check`, and the crates that each hardly exercises. A change to any other crate runs it.
 SUITES = {
-    "api_http": {"promql", "notify"},
-    "promql": {"transfer", "notify", "alerting", "recovery", "scrape", "api"},
-    "simulate": {"promql", "transfer", "notify", "api"},
+    "api_http": {"promql", "net", "rules"},
+    "promql": {"transfer", "net", "rules", "alerting", "recovery", "scrape", "api"},
+    "simulate": {"promql", "transfer", "net", "rules", "api"},
 }
 
 

@@ -32,30 +32,21 @@ pub mod cli;
 #[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
 
-pub use config::Config;
+pub use metrolith_config::Config;
 pub use node::RunningNode;
 
 // For the tests, benchmarks and fuzz targets.
 #[doc(hidden)]
 pub use {
-    metrolith_api::api,
+    metrolith_api as api,
     metrolith_catalog::{meta, store},
-    metrolith_config::{config, telemetry},
-    metrolith_ingest::{compact, ingest},
-    metrolith_model::{chunk, error, model},
-    metrolith_promql::promql,
-    metrolith_query::query,
-    metrolith_raft::{peers, raft},
+    metrolith_config::{self as config, telemetry},
+    metrolith_env as env,
+    metrolith_formats::proto,
+    metrolith_ingest::{self as ingest, compact},
+    metrolith_model::{self as model, chunk, error},
+    metrolith_promql as promql, metrolith_query as query,
+    metrolith_raft::{self as raft, peers},
     metrolith_storage::{block, head},
-    metrolith_transfer::transfer,
-    metrolith_wire::{env, proto},
+    metrolith_transfer as transfer,
 };
-
-use metrolith_alerting::alerting;
-use metrolith_api::{health, operator};
-use metrolith_config::{ignored, yaml};
-use metrolith_ingest::relabel;
-use metrolith_notify::{alertmanager, discovery, http_client, rules, template};
-use metrolith_recovery::recovery;
-use metrolith_scrape::{scrape, sending};
-use metrolith_wire::{memory, problems};

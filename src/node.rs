@@ -68,30 +68,29 @@ use tokio::net::TcpListener;
 use tokio::sync::{SetOnce, oneshot};
 use tokio::task::JoinSet;
 
-use crate::alerting::alertmanager::dispatch::Dispatcher;
-use crate::alerting::notify::Notifier;
-use crate::alerting::ruler::awaited_history::ImportWatch;
-use crate::api::http::{self, AppState, Readiness, StartupRouter, WebConfig};
-use crate::api::shared_use::SharedUse;
-use crate::config::{self, Config, LiveConfig};
-use crate::env::machine;
-use crate::env::work::{SpawnBoxed, spawn};
-use crate::env::{Clock, ClusterClock, SystemClock};
-use crate::ingest::Ingest;
-use crate::meta;
-use crate::model::NodeId;
-use crate::peers::tls::Tls;
-use crate::problems::Register;
-use crate::query::Queries;
-use crate::raft::{Group, Host};
-use crate::recovery::Recovery;
-use crate::recovery::key::Key;
-use crate::scrape;
-use crate::store::cache::CachedStore;
-use crate::telemetry;
 use alertmanager::network_and_disk;
 use components::{Components, Metrics};
 pub(crate) use identity::is_data_dir;
+use metrolith_alerting::alertmanager::dispatch::Dispatcher;
+use metrolith_alerting::notify::Notifier;
+use metrolith_alerting::ruler::awaited_history::ImportWatch;
+use metrolith_api::http::{self, AppState, Readiness, StartupRouter, WebConfig};
+use metrolith_api::shared_use::SharedUse;
+use metrolith_catalog::meta;
+use metrolith_catalog::store::cache::CachedStore;
+use metrolith_config::telemetry;
+use metrolith_config::{Config, LiveConfig};
+use metrolith_env::machine;
+use metrolith_env::problems::Register;
+use metrolith_env::work::{SpawnBoxed, spawn};
+use metrolith_env::{Clock, ClusterClock, SystemClock};
+use metrolith_ingest::Ingest;
+use metrolith_model::NodeId;
+use metrolith_query::Queries;
+use metrolith_raft::peers::tls::Tls;
+use metrolith_raft::{Group, Host};
+use metrolith_recovery::Recovery;
+use metrolith_recovery::key::Key;
 pub(crate) use reloads::is_watched;
 use roles::RunningRoles;
 use startup::with_progress;
@@ -244,7 +243,11 @@ async fn follow_access(components: &Components, web: &WebConfig, background: &mu
     Ok(())
 }
 
-fn with_extensions(routes: Router, scrape: &Arc<scrape::Manager>, dispatcher: Option<&Arc<Dispatcher>>) -> Router {
+fn with_extensions(
+    routes: Router,
+    scrape: &Arc<metrolith_scrape::Manager>,
+    dispatcher: Option<&Arc<Dispatcher>>,
+) -> Router {
     let routes = routes.layer(Extension(Arc::clone(scrape)));
     match dispatcher {
         Some(dispatcher) => routes.layer(Extension(Arc::clone(dispatcher))),
@@ -254,15 +257,15 @@ fn with_extensions(routes: Router, scrape: &Arc<scrape::Manager>, dispatcher: Op
 
 fn log_start(components: &Components, address: SocketAddr, started_at: Duration) {
     let took_ms = components.clock.monotonic().saturating_sub(started_at).as_millis() as u64;
-    let web_ui = external_url::external_url(&components.config, &crate::config::hostname());
+    let web_ui = external_url::external_url(&components.config, &metrolith_config::hostname());
     tracing::info!(web_ui, %address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
     if components.meta.views.current().is_drill() {
         tracing::warn!("this cluster is a drill: it notifies, sends and scrapes nothing until it is promoted");
     }
 }
 
-fn invalid_web_config(error: http::WebError) -> config::Error {
-    config::Error::InvalidSetting { key: "web_config_file".into(), message: error.to_string() }
+fn invalid_web_config(error: http::WebError) -> metrolith_config::Error {
+    metrolith_config::Error::InvalidSetting { key: "web_config_file".into(), message: error.to_string() }
 }
 
 /// The roles that store and read samples.
@@ -340,7 +343,7 @@ pub struct RunningNode {
     queries: Arc<Queries>,
     shared_use: Arc<SharedUse>,
     notifier: Arc<Notifier>,
-    scrape: Arc<scrape::Manager>,
+    scrape: Arc<metrolith_scrape::Manager>,
     dispatcher: Option<Arc<Dispatcher>>,
     /// Set to the reason if the cluster rejects this node, or if its data directory is an old copy.
     rejection_reason: Arc<SetOnce<String>>,

@@ -120,7 +120,7 @@ class Fleet:
     def dumps(self, has_old_layout: bool = False) -> Iterator[bytes]:
         """Yields a dump for each half of a day, so that every day has blocks to merge.
 
-        src/transfer/transfer/dump/native.rs describes the format and its two layouts.
+        src/transfer/dump/native.rs describes the format and its two layouts.
         """
         daily, half = self.daily_scrapes, self.daily_scrapes // 2
         for first in range(0, self.days * daily, half):

@@ -57,7 +57,7 @@ def run(build: peers.Server) -> dict[str, float]:
     port = peers.free_port()
     with tempfile.TemporaryDirectory(prefix="tenants-", dir=peers.ROOT / "target") as directory:
         flags = ["--enable-admin-api", "true", "--flush-check-interval", "1s"]
-        flags += ["--log-level", "info,metrolith::meta::client=debug"]
+        flags += ["--log-level", "info,metrolith::catalog::meta::client=debug"]
         command = [*build.command(port, directory), *flags]
         child = peers.start(command, f"http://127.0.0.1:{port}", f"{directory}/log")
         try:

@@ -12,7 +12,7 @@ groups:
           runbook_url: "{{ $externalURL }}/runbook#metrolithnodedown"
       # One alert for each kind of finding. Every node exports the findings of its whole cluster, hence the `max by`.
       # Alerts on a node's own findings keep its `instance`, which routes and silences rely on.
-      # Generated from src/wire/problems.
+      # Generated from src/env/problems.
       - alert: MetrolithLeaderMissing
         expr: max by (cluster, namespace, job) (metrolith_health_finding{kind="leader_missing"}) == 1
         for: 1m

@@ -6,7 +6,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Ordered maps, because all replicas must encode the same bytes.
     prost_build::Config::new()
         .btree_map(["."])
-        .extern_path(".metrolith.v1.ingest", "crate::proto::ingest")
+        .extern_path(".metrolith.v1.ingest", "::metrolith_formats::proto::ingest")
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Embeds the web UI and the revision. The UI's files are served as written, so Node.js is not needed.
 //! `ui` and `runbook.md` are links, because a package holds only its own directory.
 
-#[path = "api/http/ui/listing.rs"]
+#[path = "http/ui/listing.rs"]
 mod listing;
 
 use std::fmt::Write;

@@ -1,25 +1,27 @@
-//! Serves the cluster to its users: HTTP, the peers' gRPC, health checks and the objects of the Prometheus Operator.
+//! Network APIs: HTTP for clients and gRPC for other nodes. Maps errors to status codes.
 //!
-//! *Invariants:* only this crate turns an error into a status code.
+//! They also serve the cluster's [`health`], and what the [`operator`] module makes of the Prometheus Operator's objects.
 //!
-//! *Not here:* starting and stopping the parts (`metrolith::node`).
-
-pub mod operator;
+//! *Terms:*
+//! - *caller*: an authenticated HTTP user or token.
+//! - *envelope*: the `{"status":…,"data":…}` wrapper of Prometheus' JSON API.
+//! - *exchange*: the gRPC stream that multiplexes a peer's frequent requests.
+//!
+//! *Flow:*
+//! 1. Identify the caller and tenant (HTTP), or check the target node and cluster (gRPC).
+//! 2. Decode the request and call the module that implements it.
+//! 3. Encode the result, or map the error kind to a status code.
+//!
+//! *Invariants:* no lower crate chooses the status code or the headers of an HTTP response. Whether a sample is
+//! accepted is decided in lower crates, never here.
+//!
+//! *Not here:* evaluation (`query`), ingestion (`ingest`).
 
 pub mod health;
+pub mod operator;
 
-pub mod api;
-
-use metrolith_alerting::alerting;
-use metrolith_catalog::{meta, store};
-use metrolith_config::{config, telemetry, yaml};
-use metrolith_ingest::{compact, ingest, relabel};
-use metrolith_model::{error, model};
-use metrolith_notify::{alertmanager, discovery, http_client, rules};
-use metrolith_promql::promql;
-use metrolith_query::query;
-use metrolith_raft::{peers, raft};
-use metrolith_recovery::recovery;
-use metrolith_scrape::{scrape, sending};
-use metrolith_transfer::transfer;
-use metrolith_wire::{env, exposition, problems, proto, tls};
+pub mod grpc;
+pub mod http;
+mod query_lists;
+mod report;
+pub mod shared_use;

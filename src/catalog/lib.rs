@@ -7,9 +7,3 @@
 pub mod store;
 
 pub mod meta;
-
-use metrolith_config::config;
-use metrolith_model::{codec, error, model, promql};
-use metrolith_raft::{peers, raft};
-use metrolith_storage::block;
-use metrolith_wire::{env, problems, proto};

@@ -25,7 +25,7 @@ pub(super) struct CompletionsArgs {
 
 /// Prints the version and the revision it was built from.
 pub(super) fn version() -> anyhow::Result<()> {
-    let revision = crate::api::http::REVISION;
+    let revision = metrolith_api::http::REVISION;
     writeln!(std::io::stdout(), "metrolith {}, revision {revision}", env!("CARGO_PKG_VERSION"))?;
     Ok(())
 }

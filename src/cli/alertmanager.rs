@@ -1,20 +1,20 @@
 //! `metrolith alertmanager`: checks an `alertmanager.yml`, and shows where it routes an alert.
 //!
-//! *Not here:* the validation (`crate::alertmanager::config`).
+//! *Not here:* the validation (`metrolith_rules::alertmanager::config`).
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use super::columns::printable;
-use crate::alertmanager::alert::PostedAlert;
-use crate::alertmanager::config::{Config, Source, Trust};
-use crate::alertmanager::matcher::parse_one;
-use crate::alertmanager::receivers::Notification;
-use crate::alertmanager::route::Route;
-use crate::alertmanager::template::{AlertData, Data, GroupData};
-use crate::config::Error;
-use crate::model::time::format_duration_ms;
-use crate::model::{Labels, MatchOp};
+use metrolith_config::Error;
+use metrolith_model::time::format_duration_ms;
+use metrolith_model::{Labels, MatchOp};
+use metrolith_rules::alertmanager::alert::PostedAlert;
+use metrolith_rules::alertmanager::config::{Config, Source, Trust};
+use metrolith_rules::alertmanager::matcher::parse_one;
+use metrolith_rules::alertmanager::receivers::Notification;
+use metrolith_rules::alertmanager::route::Route;
+use metrolith_rules::alertmanager::template::{AlertData, Data, GroupData};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {

@@ -25,18 +25,18 @@ use tokio::runtime::{Builder, Runtime};
 use super::server::{RetryingClient, ServerArgs};
 use super::table::print;
 use super::units;
-use crate::config::{bucket_url, new_directory_warning};
-use crate::env::work::WaitFor;
-use crate::env::{Clock, SystemClock, crash, rng};
 use crate::node::survivor::Survivor;
-use crate::proto::compressed::compress;
-use crate::recovery::messages::Settings;
-use crate::recovery::messages::tenant_settings::Receivers;
-use crate::store::generation::Marker;
-use crate::store::{Bucket, layout};
 use copy::{Copier, Origin};
 pub(super) use location::Manifest;
 use location::{backups, key_of, make_way, prune};
+use metrolith_catalog::store::generation::Marker;
+use metrolith_catalog::store::{Bucket, layout};
+use metrolith_config::{bucket_url, new_directory_warning};
+use metrolith_env::work::WaitFor;
+use metrolith_env::{Clock, SystemClock, crash, rng};
+use metrolith_formats::proto::compressed::compress;
+use metrolith_recovery::messages::Settings;
+use metrolith_recovery::messages::tenant_settings::Receivers;
 
 const MARKER_ATTEMPTS: usize = 5;
 

@@ -7,13 +7,12 @@ use anyhow::{Context, bail};
 use object_store::ObjectStore;
 use prometheus_client::registry::Registry;
 
-use crate::config;
-use crate::model::TenantId;
-use crate::model::cold::ColdSort;
-use crate::query::Resolution;
-use crate::query::evaluation::offline::TableSource;
-use crate::store::layout::{self, TableDir};
-use crate::store::{self, Bucket, CacheConfig, CachedStore, TableSnapshot, Tables};
+use metrolith_catalog::store::layout::{self, TableDir};
+use metrolith_catalog::store::{self, Bucket, CacheConfig, CachedStore, TableSnapshot, Tables};
+use metrolith_model::TenantId;
+use metrolith_model::cold::ColdSort;
+use metrolith_query::Resolution;
+use metrolith_query::evaluation::offline::TableSource;
 
 /// Memory for ranges of files that are read twice, such as footers.
 const CACHE_BYTES: usize = 64 << 20;
@@ -26,7 +25,7 @@ pub(super) struct BucketTables {
 
 impl BucketTables {
     pub(super) fn new(location: &str) -> anyhow::Result<Self> {
-        let url = &config::bucket_url(location).context("--bucket")?;
+        let url = &metrolith_config::bucket_url(location).context("--bucket")?;
         // `Bucket::open` would create a missing directory, but here a missing directory means that the URL is wrong.
         if let Some(dir) = url.strip_prefix("file://") {
             let dir = percent_encoding::percent_decode_str(dir).decode_utf8().context("--bucket")?;

@@ -30,7 +30,7 @@ use serde_json::Value;
 
 use super::server;
 use super::table::print;
-use crate::env::work::WaitFor;
+use metrolith_env::work::WaitFor;
 use progress::ChangeGoal;
 use view::ClusterStatus;
 

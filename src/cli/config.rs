@@ -11,19 +11,20 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use prometheus_client::registry::Registry;
 
-use crate::alerting::Metrics;
-use crate::alerting::ruler::rule_files::RuleFiles;
-use crate::api::http::{WebConfig, WebError};
-use crate::config::scrape::Jobs;
-use crate::config::strays::with_process_variables;
-use crate::config::{self, Config, LiveConfig, docs};
-use crate::discovery::check_files;
-use crate::env::SystemClock;
-use crate::env::work::WaitFor;
-use crate::model::NodeId;
 use crate::node::{is_data_dir, trust};
-use crate::store::Bucket;
-use crate::{operator, yaml};
+use metrolith_alerting::Metrics;
+use metrolith_alerting::ruler::rule_files::RuleFiles;
+use metrolith_api::http::{WebConfig, WebError};
+use metrolith_api::operator;
+use metrolith_catalog::store::Bucket;
+use metrolith_config::scrape::Jobs;
+use metrolith_config::strays::with_process_variables;
+use metrolith_config::yaml;
+use metrolith_config::{Config, LiveConfig, docs};
+use metrolith_env::SystemClock;
+use metrolith_env::work::WaitFor;
+use metrolith_model::NodeId;
+use metrolith_net::discovery::check_files;
 
 const MAX_OBJECT_BYTES: usize = 64 << 20;
 const FLAGS_DECIDE: &str = "with --config.file, a node accepts pushed samples only with \
@@ -64,7 +65,8 @@ enum Command {
 
 /// Reads the web configuration and the credentials for other nodes, as `serve` does.
 fn check_access(config: &Config) -> anyhow::Result<()> {
-    let invalid = |e: WebError| config::Error::InvalidSetting { key: "web_config_file".into(), message: e.to_string() };
+    let invalid =
+        |e: WebError| metrolith_config::Error::InvalidSetting { key: "web_config_file".into(), message: e.to_string() };
     let (web, doubts) = WebConfig::check(config, is_data_dir(&config.data_dir)).map_err(invalid)?;
     for doubt in doubts {
         eprintln!("warning: a node that is upgraded from 0.3.0 or earlier does not start: {doubt}");
@@ -81,7 +83,8 @@ fn check_access(config: &Config) -> anyhow::Result<()> {
 }
 
 fn check_named_files(config: &Config) -> anyhow::Result<()> {
-    let invalid = |key: &str, reason: String| config::Error::InvalidSetting { key: key.into(), message: reason };
+    let invalid =
+        |key: &str, reason: String| metrolith_config::Error::InvalidSetting { key: key.into(), message: reason };
     let bucket = &config.bucket;
     // Opening a local bucket would create its directory.
     if !bucket.is_empty() && !bucket.starts_with("file://") {
@@ -121,7 +124,7 @@ fn chart_values(file: &Path) -> anyhow::Result<String> {
         bail!("a document has more than {MAX_OBJECT_BYTES} bytes, with its aliases");
     }
     let objects: Result<Vec<_>, _> = documents.roots.iter().map(yaml::from_node).collect();
-    let chart = objects.map_err(config::syntax::explain).and_then(|objects| operator::chart_values(&objects));
+    let chart = objects.map_err(metrolith_config::syntax::explain).and_then(|objects| operator::chart_values(&objects));
     let chart = chart.map_err(anyhow::Error::msg)?;
     let mut out = format!("# Set `bucket`, and install the chart in the namespace {}.\n", chart.namespace);
     for omission in &chart.omissions {

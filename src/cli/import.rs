@@ -47,11 +47,11 @@ use super::progress::Progress;
 use super::query::time;
 use super::server::{RetryingClient, ServerArgs};
 use super::units;
-use crate::ingest::import::{ImportedBlock, Registration};
-use crate::memory::Memory;
-use crate::model::{Labels, LabelsBuilder, TimeRange};
 use crate::node::survivor::Survivor;
 use blocks::{BlockUploader, ImportCounts};
+use metrolith_env::memory::Memory;
+use metrolith_ingest::import::{ImportedBlock, Registration};
+use metrolith_model::{Labels, LabelsBuilder, TimeRange};
 use naming::{Naming, Rules};
 use source::{ImportSource, SourceSummary, id_of};
 

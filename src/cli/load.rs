@@ -21,12 +21,12 @@ use parking_lot::Mutex;
 
 use super::columns::printable;
 use super::server;
-use crate::env::work::{WaitFor, spawn};
-use crate::env::{Clock, SystemClock};
-use crate::ingest::decode::WriteProtocol;
-use crate::ingest::synthetic::Workload;
-use crate::model::time::parse_duration_ms;
 use ack_log::AckLog;
+use metrolith_env::work::{WaitFor, spawn};
+use metrolith_env::{Clock, SystemClock};
+use metrolith_ingest::decode::WriteProtocol;
+use metrolith_ingest::synthetic::Workload;
+use metrolith_model::time::parse_duration_ms;
 use sender::LoadRun;
 pub(crate) use stats::LoadReport;
 use stats::LoadStats;

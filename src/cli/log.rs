@@ -11,8 +11,8 @@ use anyhow::{Context, bail};
 use clap::Subcommand;
 
 use super::serve::restrict_umask;
-use crate::env::work::WaitFor;
 use crate::node::repair::{GroupRecovery, StoppedLog};
+use metrolith_env::work::WaitFor;
 
 const EXAMPLES: &str = "\
 Examples:

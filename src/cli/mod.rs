@@ -164,8 +164,8 @@ pub fn run() -> ExitCode {
                 return ExitCode::from(compare::INCOMPLETE);
             }
             // These errors would recur after a restart. Exit code 2 lets a service manager recognise them and give up.
-            let is_permanent = error.is::<crate::config::Error>()
-                || error.is::<crate::peers::tls::TlsError>()
+            let is_permanent = error.is::<metrolith_config::Error>()
+                || error.is::<metrolith_raft::peers::tls::TlsError>()
                 || error.is::<crate::node::PermanentFailure>();
             ExitCode::from(if is_permanent { 2 } else { 1 })
         }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use rustix::process::geteuid;
 
-use crate::config::{Config, bucket_url};
+use metrolith_config::{Config, bucket_url};
 
 /// The user of the package's service.
 const SERVICE_USER: &str = "metrolith";

@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use super::columns::printable;
-use crate::env::{Clock, SystemClock};
+use metrolith_env::{Clock, SystemClock};
 
 const BAR_WIDTH: usize = 20;
 /// How often the line is redrawn on a terminal, and how often a new one is printed elsewhere.

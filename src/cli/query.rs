@@ -22,11 +22,11 @@ use serde_json::Value;
 use super::columns::printable;
 use super::progress::Progress;
 use super::{server, units};
-use crate::env::work::WaitFor;
-use crate::env::{Clock, SystemClock};
-use crate::model::StepGrid;
-use crate::model::time::DAY_MS;
-use crate::promql::exec::Times;
+use metrolith_env::work::WaitFor;
+use metrolith_env::{Clock, SystemClock};
+use metrolith_model::StepGrid;
+use metrolith_model::time::DAY_MS;
+use metrolith_promql::exec::Times;
 use response::ParsedResult;
 
 const EXAMPLES: &str = "\

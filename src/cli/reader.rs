@@ -16,16 +16,16 @@ use url::form_urlencoded::Serializer;
 
 use super::query::time;
 use super::server::{Refusal, RetryingClient};
-use crate::block::rollup_line::RollupLine;
-use crate::env::work::WaitFor;
-use crate::ingest::import::MetadataByFamily;
-use crate::model::matcher::all_match;
-use crate::model::{Labels, Matcher, TimeRange};
-use crate::query::evaluation::offline::TableSource;
-use crate::query::lookups::export::page::SeriesPage;
-use crate::query::lookups::export::places::Place;
-use crate::query::lookups::export::scan::{SeriesScan, WholeSeries};
-use crate::query::lookups::export::{NextSamples, Position, RollupPage};
+use metrolith_env::work::WaitFor;
+use metrolith_ingest::import::MetadataByFamily;
+use metrolith_model::matcher::all_match;
+use metrolith_model::{Labels, Matcher, TimeRange};
+use metrolith_query::evaluation::offline::TableSource;
+use metrolith_query::lookups::export::page::SeriesPage;
+use metrolith_query::lookups::export::places::Place;
+use metrolith_query::lookups::export::scan::{SeriesScan, WholeSeries};
+use metrolith_query::lookups::export::{NextSamples, Position, RollupPage};
+use metrolith_storage::block::rollup_line::RollupLine;
 
 pub(super) enum Reader<'a> {
     Node(&'a RetryingClient<'a>, &'a Runtime),

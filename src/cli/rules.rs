@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* `check` and `test` have promtool's output and exit codes, so they can replace it in scripts.
 //!
-//! *Not here:* rule validation (`crate::rules`).
+//! *Not here:* rule validation (`metrolith_rules`).
 
 mod backfill;
 mod check;
@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 use clap::ValueEnum;
 
-use crate::promql::ParseOptions;
+use metrolith_promql::ParseOptions;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {

@@ -29,16 +29,17 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::runtime::Runtime;
 
-use crate::config::environment::Variables;
-use crate::config::storage::Adoption;
-use crate::config::strays::with_process_variables;
-use crate::config::{self, ByteSize, Config, LiveConfig, LoadedConfig, docs, environment};
-use crate::env::descriptors;
-use crate::memory::Memory;
-use crate::telemetry::ProcessUsage;
-use crate::telemetry::resident::ProcessMemory;
-use crate::{node, telemetry};
+use crate::node;
 use first_start::FirstStart;
+use metrolith_config::environment::Variables;
+use metrolith_config::storage::Adoption;
+use metrolith_config::strays::with_process_variables;
+use metrolith_config::telemetry;
+use metrolith_config::telemetry::ProcessUsage;
+use metrolith_config::telemetry::resident::ProcessMemory;
+use metrolith_config::{ByteSize, Config, LiveConfig, LoadedConfig, docs, environment};
+use metrolith_env::descriptors;
+use metrolith_env::memory::Memory;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -102,7 +103,7 @@ impl clap::FromArgMatches for Args {
         let (config, prometheus) =
             (matches.get_one("config").cloned(), prometheus::Flags::read(matches).map_err(invalid)?);
         let repeated = prometheus.settings.iter().map(|(key, _)| key).find(|key| is_given(key));
-        let repeated = repeated.map(|key| config::flag_name(key));
+        let repeated = repeated.map(|key| metrolith_config::flag_name(key));
         if let Some(flag) =
             repeated.or_else(|| config.as_ref().and(prometheus.config_file.as_ref()).map(|_| "config".into()))
         {
@@ -139,7 +140,7 @@ impl Args {
         defaults: &Config,
         adoption: Adoption,
         variables: Variables<'_>,
-    ) -> Result<LoadedConfig, config::Error> {
+    ) -> Result<LoadedConfig, metrolith_config::Error> {
         let file = self.config.as_deref();
         let mut loaded = defaults.clone().load_over(adoption, file, variables, &self.flags)?;
         self.prometheus.add_features(&mut loaded.config);
@@ -152,7 +153,7 @@ impl Args {
         defaults: &Config,
         first: Option<FirstStart>,
         variables: Variables<'_>,
-    ) -> Result<LoadedConfig, config::Error> {
+    ) -> Result<LoadedConfig, metrolith_config::Error> {
         let (flags, adoption) = (&self.prometheus, first_start::adoption(first, &self.prometheus));
         let mut loaded = self.load(defaults, adoption, variables)?;
         defaults::check_reloads(flags, self.config.as_deref())?;
@@ -217,7 +218,7 @@ pub(super) fn run(mut args: Args) -> anyhow::Result<()> {
             ));
         }
         let scaled_settings = memory.map_or_else(Vec::new, |bytes| loaded.scale_defaults(bytes, true));
-        Ok::<_, config::Error>((loaded, scaled_settings, memory))
+        Ok::<_, metrolith_config::Error>((loaded, scaled_settings, memory))
     };
     let (mut loaded, scaled_settings, memory) = with_process_variables(&load)?;
     super::ownership::serve(&loaded.config)?;

@@ -20,9 +20,9 @@ use tower::ServiceExt;
 use url::{Host, Url};
 
 use super::columns::printable;
-use crate::env::machine;
-use crate::env::work::WaitFor;
-use crate::http_client::client_config;
+use metrolith_env::machine;
+use metrolith_env::work::WaitFor;
+use metrolith_net::http_client::client_config;
 
 /// Timeout of one request of an import or export, which may carry hundreds of megabytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);

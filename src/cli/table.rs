@@ -22,11 +22,11 @@ use clap::{Subcommand, ValueEnum};
 use object_store::ObjectStore;
 
 use super::bucket::BucketTables;
-use crate::block::{BlockFooters, OpenBlock, PieceCache};
-use crate::env::machine;
-use crate::env::work::WaitFor;
-use crate::store::catalog::Block;
-use crate::store::layout::TableDir;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_catalog::store::layout::TableDir;
+use metrolith_env::machine;
+use metrolith_env::work::WaitFor;
+use metrolith_storage::block::{BlockFooters, OpenBlock, PieceCache};
 
 /// Memory for the decoded series and directories of one block.
 const PIECE_CACHE_BYTES: usize = 32 << 20;

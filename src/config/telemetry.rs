@@ -34,10 +34,10 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, reload};
 
-use crate::config::{self, LogFormat, LogLevel};
-use crate::error::{HasKind, Kind};
-use crate::model::TenantId;
+use crate::{LogFormat, LogLevel};
 pub use exposition::Exposition;
+use metrolith_model::TenantId;
+use metrolith_model::error::{HasKind, Kind};
 pub use process::ProcessUsage;
 
 /// The label of per-tenant metrics.
@@ -81,14 +81,11 @@ impl LogFilter {
 
 fn filter_of(level: &LogLevel) -> EnvFilter {
     // The audit log stays on at any level, unless a directive names it.
-    EnvFilter::new(format!(
-        "{LIBRARY_LOG_LEVELS},metrolith::audit=info,{}",
-        targets::for_all_crates(level.directives())
-    ))
+    EnvFilter::new(format!("{LIBRARY_LOG_LEVELS},metrolith::audit=info,{}", targets::with_crates(level.directives())))
 }
 
 /// Sends `tracing` events to standard error in the configured format. Call it once per process.
-pub fn init_logs(log: &config::Log) -> Result<LogFilter, Error> {
+pub fn init_logs(log: &crate::Log) -> Result<LogFilter, Error> {
     let (filter, handle) = reload::Layer::new(filter_of(&log.level));
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     let root = tracing_subscriber::registry().with(filter);

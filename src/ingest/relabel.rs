@@ -8,9 +8,9 @@ use std::borrow::Cow;
 
 use md5::{Digest, Md5};
 
-use crate::config::relabel::{NameScheme, Relabel, RelabelAction};
-use crate::model::regexp::{Pattern, Replacer, Template};
-use crate::model::{Labels, LabelsBuilder};
+use metrolith_config::relabel::{NameScheme, Relabel, RelabelAction};
+use metrolith_model::regexp::{Pattern, Replacer, Template};
+use metrolith_model::{Labels, LabelsBuilder};
 
 /// A compiled list of relabelling rules.
 pub struct Relabeller(Vec<RelabelRule>);
@@ -192,7 +192,7 @@ mod tests {
     fn compile(case: &Value) -> Result<Relabeller, String> {
         let names = if case["name_validation"] == "legacy" { NameScheme::Legacy } else { NameScheme::Utf8 };
         let rules: Vec<Relabel> =
-            crate::config::syntax::parse(&case["rules"].to_string()).map_err(|e| e.to_string())?;
+            metrolith_config::syntax::parse(&case["rules"].to_string()).map_err(|e| e.to_string())?;
         rules.iter().try_for_each(|rule| rule.validate_strictly(names))?;
         Ok(Relabeller::with_names(&rules, names).unwrap())
     }

@@ -8,23 +8,25 @@ use prometheus_client::registry::Registry;
 use tokio::task::JoinSet;
 
 use super::components::Components;
-use crate::alerting::alertmanager::dispatch::{self, Context, Dispatcher};
-use crate::alerting::alertmanager::service::{self, Service};
-use crate::alerting::ruler::group_task::RulerContext;
-use crate::alertmanager::receivers::{NetworkSender, Sender};
-use crate::config;
-use crate::env::disk::{Disk, SystemDisk};
-use crate::env::work::SpawnBoxed;
+use metrolith_alerting::alertmanager::dispatch::{self, Context, Dispatcher};
+use metrolith_alerting::alertmanager::service::{self, Service};
+use metrolith_alerting::ruler::group_task::RulerContext;
+use metrolith_env::disk::{Disk, SystemDisk};
+use metrolith_env::work::SpawnBoxed;
+use metrolith_rules::alertmanager::receivers::{NetworkSender, Sender};
 
 pub(super) fn network_and_disk() -> (Arc<dyn Sender>, Arc<dyn Disk>) {
     (Arc::new(NetworkSender), Arc::new(SystemDisk))
 }
 
 /// A node that could notify nobody must not report ready.
-pub(super) async fn check_file(dispatcher: Option<&Dispatcher>) -> Result<(), config::Error> {
+pub(super) async fn check_file(dispatcher: Option<&Dispatcher>) -> Result<(), metrolith_config::Error> {
     let Some(dispatcher) = dispatcher else { return Ok(()) };
     let checked = dispatcher.service.check_start().await;
-    checked.map_err(|e| config::Error::InvalidSetting { key: "alertmanager.config_file".into(), message: e.message })
+    checked.map_err(|e| metrolith_config::Error::InvalidSetting {
+        key: "alertmanager.config_file".into(),
+        message: e.message,
+    })
 }
 
 impl Components {

@@ -19,13 +19,13 @@ use tokio::task::JoinSet;
 use super::PermanentFailure;
 use super::components::Components;
 use super::survivor::{RECOVERING_DIR, Survivor};
-use crate::env::work::SpawnBoxed;
-use crate::env::{LongLock, StateFile};
-use crate::ingest::Shards;
-use crate::meta::{State, Views};
-use crate::raft::Host;
-use crate::store::Bucket;
-use crate::store::layout::flush_app_id;
+use metrolith_catalog::meta::{State, Views};
+use metrolith_catalog::store::Bucket;
+use metrolith_catalog::store::layout::flush_app_id;
+use metrolith_env::work::SpawnBoxed;
+use metrolith_env::{LongLock, StateFile};
+use metrolith_ingest::Shards;
+use metrolith_raft::Host;
 
 /// A reason never to start on a data directory again.
 struct Mark {

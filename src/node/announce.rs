@@ -17,12 +17,12 @@ use tokio::sync::SetOnce;
 use super::bootstrap::JoinList;
 use super::identity::NodeIdentity;
 use super::{joining, old_cluster, startup};
-use crate::config::LiveConfig;
-use crate::meta::capacity::with_head_bytes;
-use crate::meta::credentials::with_credentials;
-use crate::meta::roles::with_roles;
-use crate::meta::{self, Command, JoinDetails, MetaReply, State, admission, protocol};
-use crate::proto::v1::JoinRequest;
+use metrolith_catalog::meta::capacity::with_head_bytes;
+use metrolith_catalog::meta::credentials::with_credentials;
+use metrolith_catalog::meta::roles::with_roles;
+use metrolith_catalog::meta::{self, Command, JoinDetails, MetaReply, State, admission, protocol};
+use metrolith_config::LiveConfig;
+use metrolith_formats::proto::v1::JoinRequest;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -210,11 +210,11 @@ impl Announcer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::{SimDisk, SystemClock};
-    use crate::model::{Epoch, NodeId};
-    use crate::peers::Peers;
-    use crate::raft::ReplicaId;
-    use crate::raft::testing::{options, single_replica};
+    use metrolith_env::{SimDisk, SystemClock};
+    use metrolith_model::{Epoch, NodeId};
+    use metrolith_raft::ReplicaId;
+    use metrolith_raft::peers::Peers;
+    use metrolith_raft::testing::{options, single_replica};
 
     #[tokio::test]
     async fn a_downgraded_member_exits_without_lowering_the_level() {

@@ -17,13 +17,12 @@ use tokio::time::{sleep, timeout};
 use super::bucket::{OWNER_TIMEOUT, taken_over};
 use super::components::Components;
 use super::survivor::receivers_file;
-use crate::alerting;
-use crate::api::http::StartupRouter;
-use crate::env::StateFile;
-use crate::env::work::SpawnBoxed;
-use crate::ingest::Ingest;
-use crate::proto::v1::RecoveryRequest;
-use crate::recovery::Recovery;
+use metrolith_api::http::StartupRouter;
+use metrolith_env::StateFile;
+use metrolith_env::work::SpawnBoxed;
+use metrolith_formats::proto::v1::RecoveryRequest;
+use metrolith_ingest::Ingest;
+use metrolith_recovery::Recovery;
 
 /// In the data directory while the node waits for a replay, in case it restarts without its bucket.
 const REPLAYING_FILE: &str = "replaying";
@@ -32,8 +31,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Components {
     pub(crate) fn start_archive(&self, ingest: &Arc<Ingest>, tasks: &mut JoinSet<()>) -> Arc<Recovery> {
-        let alerting =
-            alerting::Client { host: self.host.clone(), state: self.alerting.clone(), meta: self.meta.clone() };
+        let alerting = metrolith_alerting::Client {
+            host: self.host.clone(),
+            state: self.alerting.clone(),
+            meta: self.meta.clone(),
+        };
         let recovery = Recovery::new(Arc::clone(ingest), self.editor(), alerting, &self.me.cluster);
         tasks.spawn_boxed(Arc::clone(&recovery).run());
         recovery

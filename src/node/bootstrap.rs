@@ -15,10 +15,10 @@ use tokio::sync::Notify;
 
 use super::joining::{self, JoinedCluster};
 use super::startup::GrpcSocket;
-use crate::api::grpc::PreJoinService;
-use crate::model::cold::CollectTree;
-use crate::peers::{self, Peers};
-use crate::proto::v1::JoinRequest;
+use metrolith_api::grpc::PreJoinService;
+use metrolith_formats::proto::v1::JoinRequest;
+use metrolith_model::cold::CollectTree;
+use metrolith_raft::peers::{self, Peers};
 
 /// The addresses in the `join` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -22,16 +22,16 @@ use tokio::task::JoinSet;
 use super::PermanentFailure;
 use super::components::Components;
 use super::identity::NodeIdentity;
-use crate::config::LiveConfig;
-use crate::config::{self, Config};
-use crate::env::work::SpawnBoxed;
-use crate::env::{Backoff, StateFile, SystemDisk};
-use crate::meta::{self, Command, HorizonKeeper, MetaReply};
-use crate::store::DEPOSED;
-use crate::store::catalog::HorizonFile;
-use crate::store::catalog::tables::newest_version;
-use crate::store::generation::{Generation, Marker};
-use crate::store::{self, Bucket, layout, relocation};
+use metrolith_catalog::meta::{self, Command, HorizonKeeper, MetaReply};
+use metrolith_catalog::store::DEPOSED;
+use metrolith_catalog::store::catalog::HorizonFile;
+use metrolith_catalog::store::catalog::tables::newest_version;
+use metrolith_catalog::store::generation::{Generation, Marker};
+use metrolith_catalog::store::{self, Bucket, layout, relocation};
+use metrolith_config::Config;
+use metrolith_config::LiveConfig;
+use metrolith_env::work::SpawnBoxed;
+use metrolith_env::{Backoff, StateFile, SystemDisk};
 
 /// Timeout for reading the bucket's owner at start-up.
 pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +39,8 @@ pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Opens the bucket recorded in the node's identity. The configured bucket is used instead if there is no cluster yet,
 /// or if this cluster owns it: the bucket has then been moved, possibly along with the data directory.
 pub(super) async fn open(config: &LiveConfig, identity: Option<&NodeIdentity>) -> anyhow::Result<Bucket> {
-    let config_error = |e: store::Error| config::Error::InvalidSetting { key: "bucket".into(), message: e.to_string() };
+    let config_error =
+        |e: store::Error| metrolith_config::Error::InvalidSetting { key: "bucket".into(), message: e.to_string() };
     if config.read_only {
         // Opening a missing directory would create it.
         if config.bucket.strip_prefix("file://").is_some_and(|dir| !Path::new(&normalised(dir)).is_dir()) {
@@ -73,7 +74,7 @@ pub(super) async fn open(config: &LiveConfig, identity: Option<&NodeIdentity>) -
 /// Returns `url`, or where the cluster's bucket is if it has moved out of the data directory there. The link that it
 /// left is lost with that directory.
 async fn present_location(url: &str, cluster: &str) -> String {
-    let Some(beside) = config::bucket_beside(url) else { return url.to_owned() };
+    let Some(beside) = metrolith_config::bucket_beside(url) else { return url.to_owned() };
     let has_moved = is_owned_by(&beside, cluster).await
         && (relocation::is_link_to(url, &beside) || !is_owned_by(url, cluster).await);
     if has_moved { beside } else { url.to_owned() }

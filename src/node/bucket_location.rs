@@ -15,12 +15,12 @@ use tokio::time::timeout;
 use super::bucket::is_owned_by;
 use super::components::Components;
 use super::identity::NodeIdentity;
-use crate::config::bucket_beside;
-use crate::env::work::{SpawnBoxed, run_blocking};
-use crate::error::Kind;
-use crate::meta::{self, State, bucket_location, protocol};
-use crate::problems::{Problem, Source, kinds};
-use crate::store::Bucket;
+use metrolith_catalog::meta::{self, State, bucket_location, protocol};
+use metrolith_catalog::store::Bucket;
+use metrolith_config::bucket_beside;
+use metrolith_env::problems::{Problem, Source, kinds};
+use metrolith_env::work::{SpawnBoxed, run_blocking};
+use metrolith_model::error::Kind;
 
 /// How often a failure is tried again, because an operator may have removed its cause.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

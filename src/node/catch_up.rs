@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::future::{join_all, select_all};
 
 use super::components::Components;
-use crate::meta;
-use crate::raft::{self, Group};
+use metrolith_catalog::meta;
+use metrolith_raft::Group;
 
 /// How long a starting node waits for all its groups to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,7 +33,7 @@ impl Components {
             // Meta goes first, because it lists the groups.
             wait_caught_up(&self.meta.group).await;
             // A stateless node has only just joined, and needs this replica for the API of rules and for HA pairs.
-            while self.me.is_stateless && self.host.group(raft::GroupId::ALERTING).is_none() {
+            while self.me.is_stateless && self.host.group(metrolith_raft::GroupId::ALERTING).is_none() {
                 tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
             }
             join_all(self.groups().iter().map(wait_caught_up)).await

@@ -16,13 +16,13 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::env::clock::until_next;
-use crate::env::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
-use crate::meta::placement::META_VOTERS;
-use crate::meta::{META, Node, Placement, State, Views};
-use crate::model::NodeId;
-use crate::model::cold::ColdSort;
-use crate::peers::PeerProbes;
+use metrolith_catalog::meta::placement::META_VOTERS;
+use metrolith_catalog::meta::{META, Node, Placement, State, Views};
+use metrolith_env::clock::until_next;
+use metrolith_env::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
+use metrolith_model::NodeId;
+use metrolith_model::cold::ColdSort;
+use metrolith_raft::peers::PeerProbes;
 
 /// The time between clock comparisons: short until the first one succeeds, longer afterwards.
 const COMPARE_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
@@ -119,7 +119,7 @@ fn median_bounds(mut clocks: Vec<i64>, nodes: usize) -> Option<[i64; 2]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::clock::ManualClock;
+    use metrolith_env::clock::ManualClock;
 
     #[test]
     fn the_median_ignores_a_minority_of_wrong_clocks() {
@@ -146,7 +146,7 @@ mod tests {
             let version = if id.0 == 2 { "0.1.0+level.11.roles.query" } else { "0.1.0+level.11" };
             state.nodes.insert(id, Node { id, version: version.into(), ..Node::default() });
         }
-        state.groups.insert(META, Placement::single(crate::raft::ReplicaId(1), NodeId(9)));
+        state.groups.insert(META, Placement::single(metrolith_raft::ReplicaId(1), NodeId(9)));
         assert_eq!(timekeepers(&state), [9, 1, 3, 4, 5].map(NodeId));
     }
 

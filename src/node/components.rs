@@ -29,40 +29,39 @@ use super::replacement::ReplacementNode;
 use super::replicas::ReplicaManager;
 use super::startup::{self, GrpcSocket};
 use super::{amnesia, background, bucket, trust};
-use crate::alerting;
-use crate::api::grpc;
-use crate::api::http::{ProcessInfo, Readiness};
-use crate::block;
-use crate::compact;
-use crate::config::LiveConfig;
-use crate::env::work::SpawnBoxed;
-use crate::env::{Clock, ClusterClock, SystemDisk, SystemRng};
-use crate::ingest::decode::{DecodeLimits, DecoderPool};
-use crate::ingest::flush::flusher::{COMMIT_PIECE_BYTES, FlushOptions, Flusher};
-use crate::ingest::flush::history::HistoryWriter;
-use crate::ingest::forward::distributor::{Distributor, DistributorContext, peer_row_sender};
-use crate::ingest::limits::gate::{Gate, GateOptions};
-use crate::ingest::limits::group_quota::GroupQuotas;
-use crate::ingest::limits::rates::RateLimiter;
-use crate::ingest::limits::sender_clocks::SenderClocks;
-use crate::ingest::limits::series_budget::SeriesBudgets;
-use crate::ingest::limits::series_quota::{self, SeriesQuotas};
-use crate::ingest::{self, Ingest, Shards};
-use crate::meta::{self, Leases};
-use crate::model::time::WINDOW_MS;
-use crate::peers::Peers;
-use crate::peers::tls::Tls;
-use crate::promql::exec::control::Limits;
-use crate::query::jobs::budget::NodeBudget;
-use crate::query::pieces::server::evaluate_rpc;
-use crate::query::remote::heads_server::read_head_rpc;
-use crate::query::services::stored::StoredReader;
-use crate::query::storage::blocks::BlockReaders;
-use crate::query::{self, HeadServer, Querier, Queries, QueryOptions, RemoteHeads};
-use crate::raft::{self, Host, HostOptions, Router};
-use crate::store::cache::{CacheConfig, CachedStore, DamageMetrics, Integrity};
-use crate::store::catalog::TableSchema;
-use crate::store::{self, Bucket, Tables};
+use metrolith_api::grpc;
+use metrolith_api::http::{ProcessInfo, Readiness};
+use metrolith_catalog::meta::{self, Leases};
+use metrolith_catalog::store::cache::{CacheConfig, CachedStore, DamageMetrics, Integrity};
+use metrolith_catalog::store::catalog::TableSchema;
+use metrolith_catalog::store::{self, Bucket, Tables};
+use metrolith_config::LiveConfig;
+use metrolith_env::work::SpawnBoxed;
+use metrolith_env::{Clock, ClusterClock, SystemDisk, SystemRng};
+use metrolith_ingest::compact;
+use metrolith_ingest::decode::{DecodeLimits, DecoderPool};
+use metrolith_ingest::flush::flusher::{COMMIT_PIECE_BYTES, FlushOptions, Flusher};
+use metrolith_ingest::flush::history::HistoryWriter;
+use metrolith_ingest::forward::distributor::{Distributor, DistributorContext, peer_row_sender};
+use metrolith_ingest::limits::gate::{Gate, GateOptions};
+use metrolith_ingest::limits::group_quota::GroupQuotas;
+use metrolith_ingest::limits::rates::RateLimiter;
+use metrolith_ingest::limits::sender_clocks::SenderClocks;
+use metrolith_ingest::limits::series_budget::SeriesBudgets;
+use metrolith_ingest::limits::series_quota::{self, SeriesQuotas};
+use metrolith_ingest::{Ingest, Shards};
+use metrolith_model::time::WINDOW_MS;
+use metrolith_promql::exec::control::Limits;
+use metrolith_query::jobs::budget::NodeBudget;
+use metrolith_query::pieces::server::evaluate_rpc;
+use metrolith_query::remote::heads_server::read_head_rpc;
+use metrolith_query::services::stored::StoredReader;
+use metrolith_query::storage::blocks::BlockReaders;
+use metrolith_query::{HeadServer, Querier, Queries, QueryOptions, RemoteHeads};
+use metrolith_raft::peers::Peers;
+use metrolith_raft::peers::tls::Tls;
+use metrolith_raft::{Host, HostOptions, Router};
+use metrolith_storage::block;
 
 /// The cache of decoded postings, series and footers gets `store.cache_memory_bytes` divided by this. The cache of
 /// fetched byte ranges gets the rest.
@@ -84,46 +83,46 @@ pub(crate) struct Components {
     pub leases: Arc<Leases>,
     /// Counts the series in this node's heads.
     pub budgets: SeriesBudgets,
-    pub alerting: alerting::AlertingStateHandle,
+    pub alerting: metrolith_alerting::AlertingStateHandle,
     pub metrics: Metrics,
     /// Initial and maximum delay after a failure to copy table versions from meta to the bucket.
     pub copy_backoff: (Duration, Duration),
     /// The size of the pieces into which a flush splits its commit.
     pub commit_piece_bytes: usize,
     pub scratch: block::Scratch,
-    pub import: Option<alerting::ruler::awaited_history::ImportWatch>,
+    pub import: Option<metrolith_alerting::ruler::awaited_history::ImportWatch>,
 }
 
 pub(crate) struct Metrics {
-    pub raft: raft::Metrics,
+    pub raft: metrolith_raft::Metrics,
     pub meta: meta::Metrics,
-    pub discovery: crate::discovery::Discovery,
+    pub discovery: metrolith_net::discovery::Discovery,
     pub store: store::Metrics,
     pub damage: DamageMetrics,
     pub compact: compact::Metrics,
-    ingest: ingest::metrics::Metrics,
-    outcomes: ingest::outcome::Metrics,
-    query: query::Metrics,
-    pub waits: alerting::ruler::waits::WaitMetrics,
+    ingest: metrolith_ingest::metrics::Metrics,
+    outcomes: metrolith_ingest::outcome::Metrics,
+    query: metrolith_query::Metrics,
+    pub waits: metrolith_alerting::ruler::waits::WaitMetrics,
     clocks: clocks::Metrics,
-    pub alerting: alerting::Metrics,
+    pub alerting: metrolith_alerting::Metrics,
 }
 
 impl Metrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         Self {
-            raft: raft::Metrics::register(registry),
+            raft: metrolith_raft::Metrics::register(registry),
             meta: meta::Metrics::register(registry),
-            discovery: crate::discovery::Discovery::register(registry),
+            discovery: metrolith_net::discovery::Discovery::register(registry),
             store: store::Metrics::register(registry),
             damage: DamageMetrics::register(registry),
             compact: compact::Metrics::register(registry),
-            ingest: ingest::metrics::Metrics::register(registry),
-            outcomes: ingest::outcome::Metrics::register(registry),
-            query: query::Metrics::register(registry),
-            waits: alerting::ruler::waits::WaitMetrics::register(registry),
+            ingest: metrolith_ingest::metrics::Metrics::register(registry),
+            outcomes: metrolith_ingest::outcome::Metrics::register(registry),
+            query: metrolith_query::Metrics::register(registry),
+            waits: metrolith_alerting::ruler::waits::WaitMetrics::register(registry),
             clocks: clocks::Metrics::register(registry),
-            alerting: alerting::Metrics::register(registry),
+            alerting: metrolith_alerting::Metrics::register(registry),
         }
     }
 }
@@ -314,7 +313,7 @@ impl Components {
     /// that one tenant cannot delay all flushes. Samples that arrive after that form a late generation, and their day
     /// is compacted again.
     pub(super) fn out_of_order_ms(&self) -> i64 {
-        let window_ms = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
+        let window_ms = |limits: &metrolith_config::Limits| limits.out_of_order_time_window.as_millis() as i64;
         let all = self.config.overrides.values().map(window_ms);
         all.fold(window_ms(&self.config.limits), i64::max).min(MAX_LATE_WAIT_MS)
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::env::Backoff;
+use metrolith_env::Backoff;
 
 const MAX_COOLDOWN: Duration = Duration::from_secs(300);
 /// A remedy has lasted if it is not needed for this long after its cooldown.

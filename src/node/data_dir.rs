@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use rustix::fs::OFlags;
 
-use crate::env::{Disk, SystemDisk};
+use metrolith_env::{Disk, SystemDisk};
 
 pub(crate) const LOCK_FILE: &str = "lock";
 

@@ -10,13 +10,13 @@
 
 use std::time::Duration;
 
-use crate::env::LongLock;
-use crate::ingest::Shards;
-use crate::meta::TableEditor;
-use crate::model::TenantId;
-use crate::raft::Host;
-use crate::store::CachedStore;
-use crate::store::layout::DELETE_APP_PREFIX;
+use metrolith_catalog::meta::TableEditor;
+use metrolith_catalog::store::CachedStore;
+use metrolith_catalog::store::layout::DELETE_APP_PREFIX;
+use metrolith_env::LongLock;
+use metrolith_ingest::Shards;
+use metrolith_model::TenantId;
+use metrolith_raft::Host;
 
 const MAX_INTERVAL: Duration = Duration::from_secs(3600);
 

@@ -6,7 +6,7 @@
 
 use url::Url;
 
-use crate::config::Config;
+use metrolith_config::Config;
 
 const WILDCARDS: [&str; 2] = ["0.0.0.0", "[::]"];
 

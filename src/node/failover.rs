@@ -18,14 +18,14 @@ use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
 
 use super::cooldowns::Cooldowns;
-use crate::env::Clock;
-use crate::env::clock::until_next;
-use crate::env::durations::{FAILOVER_COOLDOWN, HUNG_AFTER};
-use crate::model::NodeId;
-use crate::model::cold::CollectTree;
-use crate::peers::Peers;
-use crate::peers::probes::PROBE_INTERVAL;
-use crate::raft::{Group, Host, ReplicaId};
+use metrolith_env::Clock;
+use metrolith_env::clock::until_next;
+use metrolith_env::durations::{FAILOVER_COOLDOWN, HUNG_AFTER};
+use metrolith_model::NodeId;
+use metrolith_model::cold::CollectTree;
+use metrolith_raft::peers::Peers;
+use metrolith_raft::peers::probes::PROBE_INTERVAL;
+use metrolith_raft::{Group, Host, ReplicaId};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Delays between connection attempts, because a dying process does not close all its sockets at once.
@@ -148,7 +148,7 @@ impl Failover {
         let Some(address) = self.peers.address(node) else { return false };
         let timeout = self.peers.timing().reply_deadline(node, CONNECT_TIMEOUT);
         for delay in RECONNECT_DELAYS {
-            match crate::peers::check_listening(&address, timeout).await {
+            match metrolith_raft::peers::check_listening(&address, timeout).await {
                 Err(e) if e.kind() == ErrorKind::ConnectionRefused => return true,
                 Ok(()) => tokio::time::sleep(delay).await,
                 Err(_) => return false,

@@ -15,12 +15,12 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::components::Components;
-use crate::api::http::{Readiness, StartupRouter};
-use crate::meta::amendment::Amendment;
-use crate::meta::founding::SAFE_COPIES;
-use crate::meta::placement::copies;
-use crate::meta::{self, NodeStatus, State};
-use crate::raft::{GroupId, Host};
+use metrolith_api::http::{Readiness, StartupRouter};
+use metrolith_catalog::meta::amendment::Amendment;
+use metrolith_catalog::meta::founding::SAFE_COPIES;
+use metrolith_catalog::meta::placement::copies;
+use metrolith_catalog::meta::{self, NodeStatus, State};
+use metrolith_raft::{GroupId, Host};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_WAIT: Duration = Duration::from_secs(300);

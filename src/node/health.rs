@@ -8,16 +8,15 @@ use tokio::task::JoinSet;
 use super::components::Components;
 use super::roles::RunningRoles;
 use super::stalls::StallMeter;
-use crate::api::http::WebConfig;
-use crate::env::work::SpawnBoxed;
-use crate::health::{Monitor, Sources, TenantGauges, watch_rule_inputs};
-use crate::scrape;
+use metrolith_api::health::{Monitor, Sources, TenantGauges, watch_rule_inputs};
+use metrolith_api::http::WebConfig;
+use metrolith_env::work::SpawnBoxed;
 
 impl Components {
     pub(super) fn start_health(
         &self,
         roles: &RunningRoles,
-        scrape: &Arc<scrape::Manager>,
+        scrape: &Arc<metrolith_scrape::Manager>,
         web: WebConfig,
         registry: &mut Registry,
         tasks: &mut JoinSet<()>,

@@ -10,10 +10,10 @@ use std::path::Path;
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Role, RoleSet};
-use crate::env::StateFile;
-use crate::model::NodeId;
-use crate::raft::ReplicaId;
+use metrolith_config::{Role, RoleSet};
+use metrolith_env::StateFile;
+use metrolith_model::NodeId;
+use metrolith_raft::ReplicaId;
 
 /// Name of the file in the data directory.
 pub(super) const FILE: &str = "node.json";

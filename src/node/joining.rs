@@ -14,12 +14,12 @@ use tonic::Code;
 
 use super::PermanentFailure;
 use super::identity::NodeIdentity;
-use crate::env::Backoff;
-use crate::model::NodeId;
-use crate::peers::{self, Peers};
-use crate::proto::v1::failure::Kind;
-use crate::proto::v1::{JoinReply, JoinRequest};
-use crate::raft::ReplicaId;
+use metrolith_env::Backoff;
+use metrolith_formats::proto::v1::failure::Kind;
+use metrolith_formats::proto::v1::{JoinReply, JoinRequest};
+use metrolith_model::NodeId;
+use metrolith_raft::ReplicaId;
+use metrolith_raft::peers::{self, Peers};
 
 /// Between rounds over the addresses.
 const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(250), Duration::from_secs(5));

@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 
-use crate::meta::{Node, State, protocol};
-use crate::model::NodeId;
-use crate::peers::Peers;
+use metrolith_catalog::meta::{Node, State, protocol};
+use metrolith_model::NodeId;
+use metrolith_raft::peers::Peers;
 
 /// A node that has just joined replays meta from its beginning. What it sees before its own entry is long past.
 fn old_members(state: &State, me: NodeId) -> impl Iterator<Item = &Node> {

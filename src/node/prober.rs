@@ -11,12 +11,12 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 use super::clocks::timekeepers;
-use crate::env::Clock;
-use crate::env::clock::until_next;
-use crate::meta::{State, Views};
-use crate::model::NodeId;
-use crate::peers::Peers;
-use crate::peers::probes::PROBE_INTERVAL;
+use metrolith_catalog::meta::{State, Views};
+use metrolith_env::Clock;
+use metrolith_env::clock::until_next;
+use metrolith_model::NodeId;
+use metrolith_raft::peers::Peers;
+use metrolith_raft::peers::probes::PROBE_INTERVAL;
 
 /// A timekeeper is probed at the first tick after this time, which makes once a second.
 const MAX_CLOCK_AGE: Duration = Duration::from_millis(900);

@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 
 use super::components::Components;
 use super::roles::RunningRoles;
-use crate::query::Queries;
+use metrolith_query::Queries;
 
 impl Components {
     /// `registry` has no prefix.

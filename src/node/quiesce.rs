@@ -13,14 +13,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::env::clock::until_next;
-use crate::env::durations::{MIN_IDLE_TIME, UNREACHABLE_AFTER};
-use crate::env::{Clock, LongLock};
-use crate::ingest::Shards;
-use crate::meta::META;
-use crate::model::NodeId;
-use crate::peers::PeerProbes;
-use crate::raft::{Group, GroupId, Host, Metrics, ReplicaActivity};
+use metrolith_catalog::meta::META;
+use metrolith_env::clock::until_next;
+use metrolith_env::durations::{MIN_IDLE_TIME, UNREACHABLE_AFTER};
+use metrolith_env::{Clock, LongLock};
+use metrolith_ingest::Shards;
+use metrolith_model::NodeId;
+use metrolith_raft::peers::PeerProbes;
+use metrolith_raft::{Group, GroupId, Host, Metrics, ReplicaActivity};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -17,15 +17,15 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::task::JoinSet;
 
 use super::components::Components;
-use crate::config::Config;
-use crate::env::work::SpawnBoxed;
-use crate::meta;
-use crate::meta::amendment::Amendment;
-use crate::model::Epoch;
-use crate::store::catalog::{ForeignCommit, history, tables::newest_version};
-use crate::store::generation::{Generation, Marker};
-use crate::store::layout::{self, TableDir};
-use crate::store::{Bucket, Tables};
+use metrolith_catalog::meta;
+use metrolith_catalog::meta::amendment::Amendment;
+use metrolith_catalog::store::catalog::{ForeignCommit, history, tables::newest_version};
+use metrolith_catalog::store::generation::{Generation, Marker};
+use metrolith_catalog::store::layout::{self, TableDir};
+use metrolith_catalog::store::{Bucket, Tables};
+use metrolith_config::Config;
+use metrolith_env::work::SpawnBoxed;
+use metrolith_model::Epoch;
 
 /// No owner reaches it, so no block is taken for an unfinished flush of this node's empty shard.
 pub(super) const EPOCH: Epoch = Epoch(1 << 31);

@@ -16,13 +16,13 @@ use futures::{StreamExt, stream};
 
 use super::cooldowns::Cooldowns;
 use super::stateless;
-use crate::env::clock::until_next;
-use crate::env::{CLOCK_TOLERANCE_MS, Clock, Rng, SystemRng};
-use crate::meta::membership::{self, MembershipStep};
-use crate::meta::{self, Command, Placement, State, placement};
-use crate::model::NodeId;
-use crate::peers::Peers;
-use crate::raft::{Group, GroupId, Host, RaftError, ReplicaId};
+use metrolith_catalog::meta::membership::{self, MembershipStep};
+use metrolith_catalog::meta::{self, Command, Placement, State, placement};
+use metrolith_env::clock::until_next;
+use metrolith_env::{CLOCK_TOLERANCE_MS, Clock, Rng, SystemRng};
+use metrolith_model::NodeId;
+use metrolith_raft::peers::Peers;
+use metrolith_raft::{Group, GroupId, Host, RaftError, ReplicaId};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -17,17 +17,16 @@ use super::PermanentFailure;
 use super::data_dir::DataDirLock;
 use super::identity::NodeIdentity;
 use super::startup::RAFT_DIR;
-use crate::alerting;
-use crate::env::{Clock, Disk, Rng, SystemClock, SystemDisk, SystemRng};
-use crate::ingest::shard::machine::SalvagedShard;
-use crate::meta::{self, META, State};
-use crate::raft::{
+use metrolith_catalog::meta::{self, META, State};
+use metrolith_catalog::store::catalog::tables::newest_version;
+use metrolith_catalog::store::layout::{self, flush_app_id};
+use metrolith_catalog::store::{self, Bucket, Tables};
+use metrolith_env::{Clock, Disk, Rng, SystemClock, SystemDisk, SystemRng};
+use metrolith_ingest::shard::machine::SalvagedShard;
+use metrolith_raft::{
     Damage, GroupId, GroupKind, Metrics, NewLog, RaftError, ReplayStep, ReplaySummary, Salvage, SnapshotWriter,
     StateMachine,
 };
-use crate::store::catalog::tables::newest_version;
-use crate::store::layout::{self, flush_app_id};
-use crate::store::{self, Bucket, Tables};
 
 /// Directory in which the new log is written.
 const NEW_LOG_DIR: &str = "raft.new";
@@ -174,7 +173,7 @@ impl StoppedLog {
 
     fn replay_group(&mut self, id: GroupId) -> anyhow::Result<(GroupRecovery, ReplaySummary, SnapshotWriter)> {
         let GroupKind::Shard(epoch, shard) = id.kind() else {
-            let mut machine = alerting::Machine::new(alerting::AlertingStateHandle::default());
+            let mut machine = metrolith_alerting::Machine::new(metrolith_alerting::AlertingStateHandle::default());
             let summary = replay(&mut self.salvage, id, &mut machine)?;
             return Ok((GroupRecovery::of(id, &summary), summary, machine.snapshot()?));
         };

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::api::http::Readiness;
-use crate::meta::{self, Node, Placement, State};
-use crate::model::NodeId;
-use crate::model::cold::CollectTree;
-use crate::raft::{GroupId, Host};
+use metrolith_api::http::Readiness;
+use metrolith_catalog::meta::{self, Node, Placement, State};
+use metrolith_model::NodeId;
+use metrolith_model::cold::CollectTree;
+use metrolith_raft::{GroupId, Host};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CHECKS_PER_LOG_LINE: u32 = 60;

@@ -15,20 +15,19 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use parking_lot::{Mutex, RwLock};
 
-use crate::alerting;
-use crate::env::clock::until_next;
-use crate::env::{Clock, Rng, SystemRng};
-use crate::head::{Head, HeadOptions};
-use crate::ingest::Shards;
-use crate::ingest::limits::series_budget::SeriesBudgets;
-use crate::ingest::shard::ingester::Shard;
-use crate::ingest::shard::machine::{ShardMachine, ShardState};
-use crate::ingest::shard::pace::Pace;
-use crate::memory::Memory;
-use crate::meta::{self, META, State, shard_of_group};
-use crate::model::NodeId;
-use crate::model::cold::CollectTree;
-use crate::raft::{Bootstrap, GroupId, GroupKind, Host, Peer, RaftError, ReplicaId};
+use metrolith_catalog::meta::{self, META, State, shard_of_group};
+use metrolith_env::clock::until_next;
+use metrolith_env::memory::Memory;
+use metrolith_env::{Clock, Rng, SystemRng};
+use metrolith_ingest::Shards;
+use metrolith_ingest::limits::series_budget::SeriesBudgets;
+use metrolith_ingest::shard::ingester::Shard;
+use metrolith_ingest::shard::machine::{ShardMachine, ShardState};
+use metrolith_ingest::shard::pace::Pace;
+use metrolith_model::NodeId;
+use metrolith_model::cold::CollectTree;
+use metrolith_raft::{Bootstrap, GroupId, GroupKind, Host, Peer, RaftError, ReplicaId};
+use metrolith_storage::head::{Head, HeadOptions};
 
 /// Reconciliation interval while meta does not change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,7 +48,7 @@ pub(super) struct ReplicaManager {
     pub meta: meta::Client,
     /// Counts the series in this node's heads.
     pub budgets: SeriesBudgets,
-    pub alerting: alerting::AlertingStateHandle,
+    pub alerting: metrolith_alerting::AlertingStateHandle,
     pub clock: Arc<dyn Clock>,
     /// When each retired group was first seen to be retired.
     pub retired: Mutex<HashMap<GroupId, Duration>>,
@@ -157,10 +156,10 @@ impl ReplicaManager {
         let shard = match id.kind() {
             GroupKind::Shard(_, shard) if self.shards.get(id).is_none() => shard,
             GroupKind::Alerting if self.host.group(id).is_none() => {
-                let machine = alerting::Machine::new(self.alerting.clone());
+                let machine = metrolith_alerting::Machine::new(self.alerting.clone());
                 let group = self.host.start_group(id, Box::new(machine), bootstrap).await?;
                 // After a crash, a pulse is out of date anyway.
-                group.set_expendable(alerting::Machine::is_pulse);
+                group.set_expendable(metrolith_alerting::Machine::is_pulse);
                 return Ok(());
             }
             // The replica is already running. The meta replica always is, because it starts first.
@@ -208,8 +207,8 @@ fn has_retired(state: &State, group: GroupId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::{ShardMap, shard_group};
-    use crate::model::{Epoch, ShardId};
+    use metrolith_catalog::meta::{ShardMap, shard_group};
+    use metrolith_model::{Epoch, ShardId};
 
     #[test]
     fn a_group_of_a_future_epoch_is_not_retired() {

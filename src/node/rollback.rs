@@ -24,13 +24,13 @@ use super::PermanentFailure;
 use super::bucket::OWNER_TIMEOUT;
 use super::components::Components;
 use super::startup::unless_failed;
-use crate::env::work::SpawnBoxed;
-use crate::meta;
-use crate::store::Tables;
-use crate::store::catalog::foreign;
-use crate::store::catalog::uncompared::Uncompared;
-use crate::store::generation::Marker;
-use crate::store::layout::{self, TableDir};
+use metrolith_catalog::meta;
+use metrolith_catalog::store::Tables;
+use metrolith_catalog::store::catalog::foreign;
+use metrolith_catalog::store::catalog::uncompared::Uncompared;
+use metrolith_catalog::store::generation::Marker;
+use metrolith_catalog::store::layout::{self, TableDir};
+use metrolith_env::work::SpawnBoxed;
 
 /// How long a starting node waits for the check, if the bucket responds.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,14 +10,15 @@ use tokio::task::JoinSet;
 
 use super::components::Components;
 use super::roles::RunningRoles;
-use crate::alerting::ruler::group_task::RulerContext;
-use crate::config::Role;
-use crate::env::work::SpawnBoxed;
-use crate::memory::Memory;
-use crate::scrape::job::Job;
-use crate::scrape::scraper::{self, Fetch, HttpFetch, Scrapers};
-use crate::scrape::{Connect, Context, Manager, Metrics, StoredScrapes};
-use crate::{operator, sending};
+use metrolith_alerting::ruler::group_task::RulerContext;
+use metrolith_api::operator;
+use metrolith_config::Role;
+use metrolith_env::memory::Memory;
+use metrolith_env::work::SpawnBoxed;
+use metrolith_scrape::job::Job;
+use metrolith_scrape::scraper::{self, Fetch, HttpFetch, Scrapers};
+use metrolith_scrape::sending;
+use metrolith_scrape::{Connect, Context, Manager, Metrics, StoredScrapes};
 
 fn over_http(memory: Memory) -> Connect {
     Arc::new(move |job: &Job| HttpFetch::new(job, &memory).map(|fetch| Arc::new(fetch) as Arc<dyn Fetch>))

@@ -8,8 +8,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use tokio::time::{Instant, sleep_until};
 
-use crate::env::clock::{Clock, until_next};
-use crate::telemetry::add::add_in;
+use metrolith_config::telemetry::add::add_in;
+use metrolith_env::clock::{Clock, until_next};
 
 /// A stall may be longer than measured by this much. Waking more often would be much of the cost of an idle node.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -46,7 +46,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stall_is_shown_for_at_least_a_period() {
         let gauge = Gauge::<f64, AtomicU64>::default();
-        tokio::spawn(StallMeter(gauge.clone()).run(Arc::new(crate::env::clock::ManualClock::default())));
+        tokio::spawn(StallMeter(gauge.clone()).run(Arc::new(metrolith_env::clock::ManualClock::default())));
         tokio::task::yield_now().await;
         tokio::time::advance(Duration::from_secs(3)).await;
         for expected in [3.0, 0.0] {

@@ -34,23 +34,23 @@ use super::announce::REJOIN_HINT;
 use super::bootstrap::{self, JoinList};
 use super::identity::NodeIdentity;
 use super::{PermanentFailure, amnesia, bucket, joining, old_cluster, trust};
-use crate::api::http::StartupRouter;
-use crate::block::Scratch;
-use crate::config::Config;
-use crate::env::machine::{self, Machine};
-use crate::env::{Clock, Rng, SystemDisk, SystemRng};
-use crate::meta::amendment::Amendment;
-use crate::meta::capacity::with_head_bytes;
-use crate::meta::credentials::with_credentials;
-use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
-use crate::model::NodeId;
-use crate::peers::tls::{PeerConnection, Tls};
-use crate::peers::{self, Peers};
-use crate::proto::v1::JoinRequest;
-use crate::raft::{Bootstrap, Group, Host, ReplicaId};
-use crate::recovery::versions;
-use crate::store::catalog::TableSchema;
-use crate::store::{self, Bucket, Tables};
+use metrolith_api::http::StartupRouter;
+use metrolith_catalog::meta::amendment::Amendment;
+use metrolith_catalog::meta::capacity::with_head_bytes;
+use metrolith_catalog::meta::credentials::with_credentials;
+use metrolith_catalog::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
+use metrolith_catalog::store::catalog::TableSchema;
+use metrolith_catalog::store::{self, Bucket, Tables};
+use metrolith_config::Config;
+use metrolith_env::machine::{self, Machine};
+use metrolith_env::{Clock, Rng, SystemDisk, SystemRng};
+use metrolith_formats::proto::v1::JoinRequest;
+use metrolith_model::NodeId;
+use metrolith_raft::peers::tls::{PeerConnection, Tls};
+use metrolith_raft::peers::{self, Peers};
+use metrolith_raft::{Bootstrap, Group, Host, ReplicaId};
+use metrolith_recovery::versions;
+use metrolith_storage::block::Scratch;
 
 /// The id of the node that bootstraps a cluster.
 const FIRST_NODE_ID: NodeId = NodeId(1);
@@ -426,8 +426,8 @@ pub(super) fn open_scratch(config: &Config) -> anyhow::Result<Scratch> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::SimDisk;
-    use crate::raft::testing::{options, payload, single_replica};
+    use metrolith_env::SimDisk;
+    use metrolith_raft::testing::{options, payload, single_replica};
 
     #[tokio::test]
     async fn a_failed_log_ends_the_wait_for_the_cluster() {

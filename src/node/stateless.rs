@@ -15,8 +15,8 @@ use anyhow::Context;
 
 use super::identity::NodeIdentity;
 use super::startup::RAFT_DIR;
-use crate::meta::{self, Command, META, MetaReply, Placement};
-use crate::model::NodeId;
+use metrolith_catalog::meta::{self, Command, META, MetaReply, Placement};
+use metrolith_model::NodeId;
 
 /// How long a stateless node may be unreachable, unless `replace_after` is shorter.
 pub(super) const REMOVE_AFTER: Duration = Duration::from_secs(60);
@@ -60,8 +60,8 @@ pub(super) async fn wait_for_removal(meta: meta::Client) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Role, RoleSet};
-    use crate::raft::ReplicaId;
+    use metrolith_config::{Role, RoleSet};
+    use metrolith_raft::ReplicaId;
 
     #[test]
     fn a_node_that_joined_with_ingest_keeps_the_role_and_its_log() {

@@ -14,13 +14,13 @@ use anyhow::{Context, bail};
 
 use super::identity::NodeIdentity;
 use super::startup;
-use crate::config::Config;
-use crate::env::{Rng, SystemRng};
-use crate::meta::{self, Command, MetaReply, Placement, State, Views, shard_group};
-use crate::model::Epoch;
-use crate::raft::{Group, GroupId, Host, ReplicaId, SnapshotWriter};
-use crate::sending::Handover;
-use crate::store::{self, Bucket, Tables};
+use metrolith_catalog::meta::{self, Command, MetaReply, Placement, State, Views, shard_group};
+use metrolith_catalog::store::{self, Bucket, Tables};
+use metrolith_config::Config;
+use metrolith_env::{Rng, SystemRng};
+use metrolith_model::Epoch;
+use metrolith_raft::{Group, GroupId, Host, ReplicaId, SnapshotWriter};
+use metrolith_scrape::sending::Handover;
 
 pub(super) struct Successor<'a> {
     pub bucket: &'a Bucket,

@@ -24,19 +24,19 @@ use super::identity::{FILE as IDENTITY_FILE, NodeIdentity};
 use super::repair::{self, GroupRecovery, StoppedLog};
 use super::startup::{self, RAFT_DIR};
 use super::successor::Successor;
-use crate::alerting::{self, AlertingStateHandle};
-use crate::env::{Disk, StateFile, SystemDisk, SystemRng, crash};
-use crate::meta::{META, State};
-use crate::peers::Peers;
-use crate::peers::tls::Tls;
-use crate::proto::compressed::compress;
-use crate::raft::{GroupId, Host, HostOptions, LogMark, SnapshotWriter, StateMachine};
-use crate::recovery::messages::Settings;
-use crate::recovery::objects::{OBJECT_BYTES, Object, Source};
-use crate::recovery::{restored, shard_ahead_of, versions};
-use crate::sending::Handover;
-use crate::store::generation::{Generation, Marker};
-use crate::store::{Bucket, DEPOSED};
+use metrolith_alerting::AlertingStateHandle;
+use metrolith_catalog::meta::{META, State};
+use metrolith_catalog::store::generation::{Generation, Marker};
+use metrolith_catalog::store::{Bucket, DEPOSED};
+use metrolith_env::{Disk, StateFile, SystemDisk, SystemRng, crash};
+use metrolith_formats::proto::compressed::compress;
+use metrolith_raft::peers::Peers;
+use metrolith_raft::peers::tls::Tls;
+use metrolith_raft::{GroupId, Host, HostOptions, LogMark, SnapshotWriter, StateMachine};
+use metrolith_recovery::messages::Settings;
+use metrolith_recovery::objects::{OBJECT_BYTES, Object, Source};
+use metrolith_recovery::{restored, shard_ahead_of, versions};
+use metrolith_scrape::sending::Handover;
 
 pub(super) const RECOVERING_DIR: &str = "recovering";
 const RECEIVERS_FILE: &str = "receivers";
@@ -106,9 +106,9 @@ impl Survivor {
     }
 
     /// The alerting group's state and machine, and the index of its last entry.
-    fn alerting(&mut self) -> anyhow::Result<(AlertingStateHandle, alerting::Machine, u64)> {
+    fn alerting(&mut self) -> anyhow::Result<(AlertingStateHandle, metrolith_alerting::Machine, u64)> {
         let state = AlertingStateHandle::default();
-        let mut machine = alerting::Machine::new(state.clone());
+        let mut machine = metrolith_alerting::Machine::new(state.clone());
         let summary = repair::replay(&mut self.log.salvage, GroupId::ALERTING, &mut machine)?;
         Ok((state, machine, summary.last_index()))
     }

@@ -19,12 +19,12 @@ use anyhow::{Context, anyhow};
 use prometheus_client::registry::Registry;
 
 use super::identity::NodeIdentity;
-use crate::api::http::WebConfig;
-use crate::config::{self, Config};
-use crate::env::{Clock, StateFile};
-use crate::meta::{self, State};
-use crate::peers::tls::Tls;
-use crate::raft::Group;
+use metrolith_api::http::WebConfig;
+use metrolith_catalog::meta::{self, State};
+use metrolith_config::Config;
+use metrolith_env::{Clock, StateFile};
+use metrolith_raft::Group;
+use metrolith_raft::peers::tls::Tls;
 
 /// An empty file in the data directory of a sealed node.
 const SEAL: &str = "sealed";
@@ -50,10 +50,10 @@ async fn set_sealed(data_dir: &Path, sealed: bool) -> anyhow::Result<()> {
     changed.with_context(|| format!("update {}", file.path().display()))
 }
 
-fn missing_secret() -> config::Error {
+fn missing_secret() -> metrolith_config::Error {
     let message =
         format!("is empty, so any machine could join, and read what the logins protect: {HOW_TO_SET_A_SECRET}");
-    config::Error::InvalidSetting { key: "cluster_secret_file".into(), message }
+    metrolith_config::Error::InvalidSetting { key: "cluster_secret_file".into(), message }
 }
 
 /// Loads the credentials, and changes nothing.

@@ -7,8 +7,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     prost_build::Config::new()
         .btree_map(["."])
         .bytes([".metrolith.v1.archive"])
-        .extern_path(".metrolith.v1.alerting", "crate::alerting::messages")
-        .extern_path(".metrolith.v1.alertmanager", "crate::alerting::alertmanager::messages")
+        .extern_path(".metrolith.v1.alerting", "::metrolith_alerting::messages")
+        .extern_path(".metrolith.v1.alertmanager", "::metrolith_alerting::alertmanager::messages")
         .compile_fds(descriptors)?;
     Ok(())
 }

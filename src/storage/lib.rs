@@ -7,6 +7,3 @@
 pub mod head;
 
 pub mod block;
-
-use metrolith_model::{chunk, codec, error, model};
-use metrolith_wire::env;

@@ -1,10 +1,10 @@
 //! Fuzzes the readers of Alertmanager's configurations and matchers.
 
-use crate::alertmanager::config::{Config, Source, Trust};
-use crate::alertmanager::matcher::{format_list, parse_list};
-use crate::alertmanager::section::to_json;
-use crate::config::Limits;
-use crate::model::{Labels, TenantId};
+use metrolith_config::Limits;
+use metrolith_model::{Labels, TenantId};
+use metrolith_rules::alertmanager::config::{Config, Source, Trust};
+use metrolith_rules::alertmanager::matcher::{format_list, parse_list};
+use metrolith_rules::alertmanager::section::to_json;
 
 /// Reads the bytes as matchers, as an upload and as a tenant's configuration. Returns whether any reader accepted them.
 pub fn load_arbitrary(data: &[u8]) -> bool {

@@ -22,11 +22,11 @@ pub mod stored_source;
 
 pub use metrolith_fixtures::{python_with, shared, skip, tool};
 
-pub use crate::alerting::alertmanager::state::arbitrary::apply_arbitrary as apply_arbitrary_alertmanager_entries;
-pub use crate::ingest::shard::metadata::apply_arbitrary as apply_arbitrary_metadata;
-pub use crate::meta::amendment::decode_arbitrary as decode_arbitrary_amendment;
-pub use crate::promql::reference;
-pub use crate::recovery::arbitrary::{
+pub use metrolith_alerting::alertmanager::state::arbitrary::apply_arbitrary as apply_arbitrary_alertmanager_entries;
+pub use metrolith_catalog::meta::amendment::decode_arbitrary as decode_arbitrary_amendment;
+pub use metrolith_formats::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;
+pub use metrolith_ingest::shard::metadata::apply_arbitrary as apply_arbitrary_metadata;
+pub use metrolith_promql::reference;
+pub use metrolith_recovery::arbitrary::{
     decode_arbitrary_saved, fill_trash, read_arbitrary as read_arbitrary_archive, read_arbitrary_trash,
 };
-pub use metrolith_wire::exposition::arbitrary::parse_arbitrary as parse_arbitrary_exposition;

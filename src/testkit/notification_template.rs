@@ -1,8 +1,8 @@
 //! The properties of notification templates under arbitrary text.
 
-use crate::alertmanager::alert::Annotations;
-use crate::alertmanager::template::{AlertData, Data, GroupData, Templates};
-use crate::model::Labels;
+use metrolith_model::Labels;
+use metrolith_rules::alertmanager::alert::Annotations;
+use metrolith_rules::alertmanager::template::{AlertData, Data, GroupData, Templates};
 
 const MARKUP: &str = r#"<p title="{{ $v }}" id={{ $v }} style="a:{{ $v }};b:url('{{ $v }}')" onclick='f({{ $v }})'>{{ $v }}
 <a href="{{ $v }}?{{ $v }}" {{ $v }}><title>{{ $v }}</title><style>a{b:"{{ $v }}"}</style><script>{{ $v }}</script>"#;

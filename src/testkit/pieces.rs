@@ -11,22 +11,22 @@ use futures::executor::block_on;
 use metrolith_model::codec::{ByteReader, Malformed};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::env::{Rng, SeededRng};
-use crate::error::{self, Kind};
-use crate::model::matcher::all_match;
-use crate::model::{Columns, Histogram, Labels, Span, StepGrid};
-use crate::promql::ast::Ast;
-use crate::promql::batches::{NextBatch, Selected, SeriesBatches};
-use crate::promql::exec::control::CancelToken;
-use crate::promql::exec::divided::{Read, Results, Scheduler, Work};
-use crate::promql::exec::error::Error;
-use crate::promql::exec::result::QueryResult;
-use crate::promql::exec::{Engine, EngineOptions, Times};
-use crate::promql::memory::MemorySource;
-use crate::promql::plan::NodeId;
-use crate::promql::plan::division::{Division, Sizes};
-use crate::promql::source::{SelectedSeries, SeriesSet, Source};
-use crate::promql::{ParseOptions, parse};
+use metrolith_env::{Rng, SeededRng};
+use metrolith_model::error::{self, Kind};
+use metrolith_model::matcher::all_match;
+use metrolith_model::{Columns, Histogram, Labels, Span, StepGrid};
+use metrolith_promql::ast::Ast;
+use metrolith_promql::batches::{NextBatch, Selected, SeriesBatches};
+use metrolith_promql::exec::control::CancelToken;
+use metrolith_promql::exec::divided::{Read, Results, Scheduler, Work};
+use metrolith_promql::exec::error::Error;
+use metrolith_promql::exec::result::QueryResult;
+use metrolith_promql::exec::{Engine, EngineOptions, Times};
+use metrolith_promql::memory::MemorySource;
+use metrolith_promql::plan::NodeId;
+use metrolith_promql::plan::division::{Division, Sizes};
+use metrolith_promql::source::{SelectedSeries, SeriesSet, Source};
+use metrolith_promql::{ParseOptions, parse};
 
 /// One way to divide a query.
 #[derive(Debug, Clone, Copy)]

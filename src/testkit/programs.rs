@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use futures::future::LocalBoxFuture;
 
-use crate::config::{Config, LiveConfig};
-pub use crate::env::machine::{Machine, enter};
-use crate::memory::Memory;
-use crate::telemetry::RootRegistry;
+use metrolith_config::telemetry::RootRegistry;
+use metrolith_config::{Config, LiveConfig};
+pub use metrolith_env::machine::{Machine, enter};
+use metrolith_env::memory::Memory;
 
 /// `metrolith serve --config FILE`, without what concerns the whole process: variables, logging and resident memory.
 pub fn serve(file: PathBuf) -> LocalBoxFuture<'static, Result<(), String>> {

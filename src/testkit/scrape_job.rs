@@ -1,9 +1,9 @@
 //! The properties of a scrape job and its targets under arbitrary settings.
 
-use crate::discovery::ADDRESS_LABEL;
-use crate::model::Labels;
-use crate::scrape::job::Job;
-use crate::scrape::target::Target;
+use metrolith_model::Labels;
+use metrolith_net::discovery::ADDRESS_LABEL;
+use metrolith_scrape::job::Job;
+use metrolith_scrape::target::Target;
 
 /// Reads one entry of `scrape_configs` and relabels its static targets. Returns whether any of them is active.
 pub fn resolve_arbitrary(data: &[u8]) -> bool {

@@ -15,16 +15,16 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 
 use super::script::Storage;
-use crate::block::{BlockReader, StoredFile, StoredKind};
-use crate::error::{self, Error};
-use crate::head::{Head, HeadOptions, Verdict};
-use crate::ingest::flush::blocks;
-use crate::ingest::shard::machine::ClosedWindow;
-use crate::model::labels::series_hash;
-use crate::model::{BlockName, Epoch, Histogram, Labels, ShardId, TenantId, is_stale};
-use crate::promql::memory::Point;
-use crate::promql::source::{SelectRequest, SeriesSet, Source};
-use crate::query::storage::gather::{SeriesCollector, in_any_order};
+use metrolith_ingest::flush::blocks;
+use metrolith_ingest::shard::machine::ClosedWindow;
+use metrolith_model::error::{self, Error};
+use metrolith_model::labels::series_hash;
+use metrolith_model::{BlockName, Epoch, Histogram, Labels, ShardId, TenantId, is_stale};
+use metrolith_promql::memory::Point;
+use metrolith_promql::source::{SelectRequest, SeriesSet, Source};
+use metrolith_query::storage::gather::{SeriesCollector, in_any_order};
+use metrolith_storage::block::{BlockReader, StoredFile, StoredKind};
+use metrolith_storage::head::{Head, HeadOptions, Verdict};
 
 const EPOCH: Epoch = Epoch(1);
 const SHARD: ShardId = ShardId(0);

@@ -1,11 +1,29 @@
-//! Reads and writes the formats of other systems: Prometheus' blocks and logs, and dumps of samples.
+//! The file formats of other systems, for moving history in and out.
 //!
-//! *Invariants:* it converts bytes, and talks to no node.
+//! *Terms:*
+//! - *TSDB block*: a block in the format of Prometheus, Thanos, Mimir and Cortex.
+//! - *dump*: a text or binary stream of samples in any order: OpenMetrics, or an export of VictoriaMetrics.
 //!
-//! *Not here:* the commands `import` and `export` (`metrolith::cli`).
+//! *Invariants:* all input comes from outside. Malformed bytes give an [`Error`] that names the file and the place,
+//! never a panic, and memory use is bounded by the size of the input.
+//!
+//! *Not here:* Metrolith's own blocks (`block`), committing an import (`ingest::import`), the commands (`cli`).
 
-pub mod transfer;
+mod compression;
+pub mod dump;
+mod error;
+pub mod export;
+pub mod rollups;
+pub mod tsdb;
 
-use metrolith_model::{chunk, codec, model};
-use metrolith_storage::block;
-use metrolith_wire::{exposition, memory};
+pub use compression::decompressed;
+pub use error::Error;
+
+use metrolith_model::{Columns, Labels};
+
+/// A series with its samples.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Series {
+    pub labels: Labels,
+    pub samples: Columns,
+}

@@ -140,7 +140,7 @@ async fn roles_and_tenants_restrict_access() {
     assert!(page.body.contains("needs the role <code>read</code>"), "{page:?}");
     assert_eq!(request_as(&node, &pusher, "", "GET", "/ui/explore").await.json()["errorType"], "forbidden");
     // A write-only user gets 403 on all documented GET routes but the public ones and Influx's, so none is left open.
-    let api: serde_json::Value = serde_saphyr::from_str(include_str!("../../src/api/api/http/openapi.yaml")).unwrap();
+    let api: serde_json::Value = serde_saphyr::from_str(include_str!("../../src/api/http/openapi.yaml")).unwrap();
     let pages = api["paths"].as_object().unwrap().iter().filter(|(_, methods)| methods.get("get").is_some());
     let mut open_paths = Vec::new();
     for (path, _) in pages {

@@ -51,7 +51,7 @@ pub(super) fn allowed_roles(method: &str, path: &str) -> &'static [&'static str]
 
 /// Methods and paths.
 pub(super) fn operations() -> Vec<(String, String)> {
-    let api: Value = serde_saphyr::from_str(include_str!("../../src/api/api/http/openapi.yaml")).unwrap();
+    let api: Value = serde_saphyr::from_str(include_str!("../../src/api/http/openapi.yaml")).unwrap();
     let paths = api["paths"].as_object().unwrap().iter();
     let all = paths.flat_map(|(path, item)| ["get", "post", "put", "delete"].map(|method| (method, path, item)));
     let listed = all.filter(|(method, _, item)| item.get(method).is_some());

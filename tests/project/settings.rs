@@ -119,7 +119,7 @@ fn no_variable_of_the_project_stops_a_node() {
     let variables = Vec::from_iter(found.iter().map(|name| (name.as_str(), "tcp://10.0.0.1:9009")));
     std::fs::write(dir.path().join("m.yaml"), "").unwrap();
     let outcome = run(dir.path(), &variables, &["config", "check", "m.yaml"]);
-    assert_eq!(outcome, (String::new(), Some(0)), "add the variable to src/config/config/strays.rs");
+    assert_eq!(outcome, (String::new(), Some(0)), "add the variable to src/config/strays.rs");
 }
 
 #[test]

@@ -49,11 +49,17 @@ impl Source {
         (0..lines.len()).find(|at| starts_tests(*at)).unwrap_or(lines.len())
     }
 
+    /// The directory of its crate below `src/`; empty for the crate `metrolith`.
+    pub(crate) fn crate_name(&self) -> &str {
+        let first = self.path.split('/').nth(1).unwrap();
+        if crates().iter().any(|name| name == first) { first } else { "" }
+    }
+
     /// Modules from the crate's root to this file: `src/catalog/meta/state.rs` is `["meta", "state"]`.
     pub(crate) fn module(&self) -> Vec<&str> {
         let inside = self.path.strip_prefix("src/").unwrap().strip_suffix(".rs").unwrap();
-        let is_in_crate = crates().iter().any(|name| inside.starts_with(&format!("{name}/")));
-        inside.split('/').skip(is_in_crate.into()).filter(|part| *part != "mod").collect()
+        let parts = inside.split('/').skip(usize::from(!self.crate_name().is_empty()));
+        parts.filter(|part| *part != "mod").collect()
     }
 }
 

@@ -28,15 +28,6 @@ fn every_crate_is_a_member_and_states_its_job() {
     }
 }
 
-#[test]
-fn log_filters_reach_every_crate() {
-    let targets = read("src/config/telemetry/targets.rs");
-    let list = targets.split_once("const CRATES").unwrap().1.split_once("];").unwrap().0;
-    for name in product() {
-        assert!(list.contains(&format!("\"{name}\"")), "add {name} to CRATES in telemetry/targets.rs");
-    }
-}
-
 /// `dist` inherits the overrides of `release`, so a crate that it omits would be packaged half optimised.
 #[test]
 fn every_crate_has_its_level_in_each_profile() {

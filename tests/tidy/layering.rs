@@ -1,32 +1,33 @@
-//! Enforces the order of the modules within a crate, and the limits that are tighter than the borders of the crates.
+//! Enforces the order of the modules within a crate. Cargo enforces that of the crates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use crate::source::{self, Source};
 
-/// The top-level modules in dependency order: as each `lib.rs` declares them, from the lowest crate to `metrolith`.
-static ORDER: LazyLock<Vec<&str>> = LazyLock::new(|| {
-    let roots = source::crates().iter().map(|name| format!("src/{name}/lib.rs")).chain(["src/lib.rs".to_owned()]);
-    let roots = roots.map(|path| source::all().iter().find(|source| source.path == path).unwrap());
-    roots.flat_map(|root| root.code.lines()).filter_map(|l| l.strip_prefix("pub mod ")?.strip_suffix(';')).collect()
-});
+/// Stands for all modules of a crate that its row does not name.
+const REST: &str = "*";
 
-/// Files that are no module.
-const CRATE_ROOTS: [&str; 3] = ["lib", "main", "build"];
-
-/// Modules restricted to a subset of their predecessors.
-const RESTRICTED: [(&str, &[&str]); 3] = [
-    ("config", &["error", "model", "yaml", "ignored", "promql", "memory"]),
-    ("promql", &["error", "codec", "model"]),
-    ("rules", &["error", "model", "yaml", "ignored", "template", "promql"]),
+/// For each crate with several layers, its top-level modules in dependency order. The empty name is `metrolith`.
+const LAYERS: [(&str, &[&str]); 13] = [
+    ("model", &["error", "codec", REST, "promql", "chunk"]),
+    ("formats", &["proto", "exposition"]),
+    ("env", &["memory", REST, "problems", "tls"]),
+    ("storage", &["head", "block"]),
+    ("config", &["yaml", "ignored", REST, "telemetry"]),
+    ("net", &["http_client", "discovery"]),
+    ("rules", &["template", REST, "alertmanager"]),
+    ("raft", &["peers", REST]),
+    ("catalog", &["store", "meta"]),
+    ("ingest", &["relabel", REST, "compact"]),
+    ("scrape", &[REST, "sending"]),
+    ("api", &["operator", "health", REST]),
+    ("", &["node", "cli", TEST_ONLY_MODULE]),
 ];
 
-/// Modules that must not import each other; `ingest` connects them.
-const INDEPENDENT: [&str; 3] = ["raft", "head", "block"];
-
-/// Modules whose files must not import each other in a circle.
-const WITHOUT_CIRCLES: [&str; 7] = ["alerting", "api", "discovery", "exposition", "http_client", "relabel", "scrape"];
+/// Folders whose files must not import each other in a circle.
+const WITHOUT_CIRCLES: [&str; 7] =
+    ["alerting/", "api/http/", "api/grpc/", "net/", "formats/exposition/", "ingest/relabel", "scrape/"];
 
 /// The module that only tests, benches and fuzz targets may use.
 const TEST_ONLY_MODULE: &str = "testkit";
@@ -86,64 +87,65 @@ fn super_paths_to_root(source: &Source) -> Vec<usize> {
     lines.filter(|(_, line)| line.replace(' ', "").contains(&root_prefix)).map(|(at, _)| at + 1).collect()
 }
 
-/// Returns the reason why `module` must not import `target`, if any.
-fn violation(module: &str, target: &str, in_test: bool) -> Option<String> {
-    let index_of = |name: &str| ORDER.iter().position(|m| *m == name);
-    let (Some(module_index), Some(target_index)) = (index_of(module), index_of(target)) else {
-        // The crate root has no items other than the listed modules.
-        return Some(format!("{target} is no top-level module"));
+/// Returns the reason why `module` of a crate must not import `target` of the same crate, if any.
+fn violation(crate_name: &str, module: &str, target: &str, in_test: bool) -> Option<String> {
+    let (_, order) = LAYERS.iter().find(|(name, _)| *name == crate_name)?;
+    let position = |name: &str| order.iter().position(|layer| *layer == name);
+    let layer_of = |name: &str| position(name).or_else(|| position(REST));
+    let (Some(module_layer), Some(target_layer)) = (layer_of(module), layer_of(target)) else {
+        return Some(format!("{module} or {target} is missing in LAYERS; another crate is imported by its own name"));
     };
-    if module_index == target_index {
+    if module_layer == target_layer {
         return None;
     }
     if target == TEST_ONLY_MODULE {
         return (!in_test).then(|| format!("{TEST_ONLY_MODULE} is for tests"));
     }
-    if target_index > module_index {
-        return Some(format!("{target} is listed after {module}"));
+    // `ingest` connects heads and blocks.
+    if crate_name == "storage" && !in_test {
+        return Some(format!("{module} must not import {target}"));
     }
-    if in_test {
-        return None;
-    }
-    if let Some((_, allowed)) = RESTRICTED.iter().find(|(name, _)| *name == module)
-        && !allowed.contains(&target)
-    {
-        return Some(format!("{module} may import only {}", allowed.join(", ")));
-    }
-    (INDEPENDENT.contains(&module) && INDEPENDENT.contains(&target))
-        .then(|| format!("{module} must not import {target}"))
+    (target_layer > module_layer).then(|| format!("{target} is listed after {module}"))
 }
 
 #[test]
 fn a_module_imports_only_from_earlier_modules() {
     let mut violations = Vec::new();
     for source in source::all() {
-        let module = source.module()[0].to_owned();
-        if module == "lib" || module == "build" || source.path.starts_with("src/fixtures/") {
+        let module = source.module()[0];
+        if ["lib", "main", "build"].contains(&module) || source.crate_name() == "fixtures" {
             continue;
         }
         let lines_before_tests = source.lines_before_tests();
         for (line, target) in imports(&source.code) {
-            let reason = match module.as_str() {
-                "main" => (target != "cli").then(|| "main.rs uses only cli".to_owned()),
-                _ => violation(&module, &target, line > lines_before_tests),
-            };
-            violations
-                .extend(reason.map(|reason| format!("{}:{line}: imports crate::{target}: {reason}", source.path)));
+            if let Some(reason) = violation(source.crate_name(), module, &target, line > lines_before_tests) {
+                violations.push(format!("{}:{line}: imports crate::{target}: {reason}", source.path));
+            }
         }
-        violations.extend(
-            super_paths_to_root(source)
-                .iter()
-                .map(|line| format!("{}:{line}: write crate::, not super::", source.path)),
-        );
+        for line in super_paths_to_root(source) {
+            violations.push(format!("{}:{line}: write crate::, not super::", source.path));
+        }
     }
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
-fn every_top_level_module_has_its_place_in_the_order() {
-    let on_disk = source::all().iter().map(|source| source.module()[0]).filter(|name| !CRATE_ROOTS.contains(name));
-    assert_eq!(BTreeSet::from_iter(on_disk), ORDER.iter().copied().collect());
+fn no_folder_repeats_the_name_of_its_crate() {
+    let repeats = source::all().iter().filter(|source| source.module()[0] == source.crate_name());
+    assert_eq!(Vec::from_iter(repeats.map(|source| &source.path)), [""; 0]);
+}
+
+/// Equal inputs must give equal results on every node.
+#[test]
+fn rules_import_no_clock_network_or_setting() {
+    let is_rule = |source: &&Source| source.crate_name() == "rules" && source.module()[0] != "alertmanager";
+    for source in source::all().iter().filter(is_rule) {
+        let code = Vec::from_iter(source.code.lines().take(source.lines_before_tests())).join("\n");
+        let code = code.replace("metrolith_config::yaml", "").replace("metrolith_config::ignored", "");
+        for name in ["metrolith_env", "metrolith_net", "metrolith_config"] {
+            assert!(!code.contains(name), "{} imports {name}", source.path);
+        }
+    }
 }
 
 #[test]
@@ -160,20 +162,17 @@ fn finds_imports_however_they_are_written() {
 
 #[test]
 fn every_kind_of_forbidden_import_is_detected() {
-    assert_eq!(violation("ingest", "head", false), None);
-    assert_eq!(violation("head", "head", false), None);
-    assert_eq!(violation("head", "testkit", true), None);
-    for (module, target, in_test) in [
-        ("model", "head", false),
-        ("model", "head", true),
-        ("head", "raft", false),
-        ("block", "head", false),
-        ("promql", "chunk", false),
-        ("config", "telemetry", false),
-        ("head", "testkit", false),
-        ("head", "nowhere", false),
+    for (crate_name, module, target, in_test, is_allowed) in [
+        ("ingest", "compact", "pipeline", false, true),
+        ("ingest", "pipeline", "Origin", false, true),
+        ("ingest", "pipeline", "compact", true, false),
+        ("config", "settings", "telemetry", false, false),
+        ("storage", "block", "head", false, false),
+        ("", "node", "testkit", true, true),
+        ("", "node", "testkit", false, false),
+        ("", "node", "model", false, false),
     ] {
-        assert!(violation(module, target, in_test).is_some(), "{module} imports {target}");
+        assert_eq!(violation(crate_name, module, target, in_test).is_none(), is_allowed, "{module} imports {target}");
     }
 }
 
@@ -220,27 +219,30 @@ fn circles(mut graph: ImportGraph) -> ImportGraph {
 
 #[test]
 fn files_do_not_import_each_other_in_a_circle() {
-    let mut sources = Vec::from_iter(source::all());
-    sources.retain(|source| WITHOUT_CIRCLES.contains(&source.module()[0]));
-    let modules = sources.iter().map(|source| source.module().join("::")).collect();
-    let imports_of = |source: &Source| {
-        let code: Vec<&str> = source.code.lines().take(source.lines_before_tests()).collect();
-        let module = source.module().join("::");
-        (module.clone(), imported_modules(&module, &code.join("\n"), &modules))
-    };
-    assert_eq!(circles(sources.into_iter().map(imports_of).collect()), ImportGraph::new());
+    for folder in WITHOUT_CIRCLES {
+        let mut sources = Vec::from_iter(source::all());
+        sources.retain(|source| source.path.starts_with(&format!("src/{folder}")));
+        assert!(!sources.is_empty(), "{folder}");
+        let modules = sources.iter().map(|source| source.module().join("::")).collect();
+        let imports_of = |source: &Source| {
+            let code: Vec<&str> = source.code.lines().take(source.lines_before_tests()).collect();
+            let module = source.module().join("::");
+            (module.clone(), imported_modules(&module, &code.join("\n"), &modules))
+        };
+        assert_eq!(circles(sources.into_iter().map(imports_of).collect()), ImportGraph::new());
+    }
 }
 
 #[test]
 fn the_replicated_state_does_not_import_the_ruler() {
-    let modules = BTreeSet::from(["alerting::ruler", "alerting::Ruler"].map(str::to_owned));
+    let modules = BTreeSet::from(["ruler", "Ruler"].map(str::to_owned));
     let imports_ruler = |folder: &str| {
         let files = source::all().iter().filter(|source| source.path.starts_with(folder) && !source.is_test_file());
         let files = files.filter(|s| !imported_modules(&s.module().join("::"), &s.code, &modules).is_empty());
         Vec::from_iter(files.map(|source| source.path.as_str()))
     };
-    assert_eq!(imports_ruler("src/alerting/alerting/replicated/"), [""; 0]);
-    assert!(!imports_ruler("src/node/").is_empty());
+    assert_eq!(imports_ruler("src/alerting/replicated/"), [""; 0]);
+    assert!(!imports_ruler("src/alerting/ruler/").is_empty());
 }
 
 #[test]

@@ -21,7 +21,7 @@ const LONG_FILE_LINES: usize = 150;
 const RATCHET: [(&str, usize); 0] = [];
 
 /// Modules that define a binary format. Each includes a `format.md` in its documentation.
-const FORMATS: [&str; 5] = ["model/chunk", "raft/raft", "storage/head", "storage/block", "catalog/store"];
+const FORMATS: [&str; 5] = ["model/chunk", "raft", "storage/head", "storage/block", "catalog/store"];
 
 #[test]
 fn every_module_has_a_module_comment() {

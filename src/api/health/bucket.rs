@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::error::root_cause;
-use crate::ingest::Ingest;
-use crate::problems::kinds::{BUCKET_AT_RISK, BUCKET_DEGRADED, BUCKET_UNAVAILABLE, BUCKET_VERSIONED};
-use crate::problems::{Problem, Source};
-use crate::store::generation::Marker;
+use metrolith_catalog::store::generation::Marker;
+use metrolith_env::problems::kinds::{BUCKET_AT_RISK, BUCKET_DEGRADED, BUCKET_UNAVAILABLE, BUCKET_VERSIONED};
+use metrolith_env::problems::{Problem, Source};
+use metrolith_ingest::Ingest;
+use metrolith_model::error::root_cause;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the lifecycle rules of a versioned bucket are read.

@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::settings::WORK;
-use crate::config::Role;
-use crate::meta::placement::copies;
-use crate::meta::{META, State, protocol};
-use crate::model::NodeId;
-use crate::model::cold::{CollectTree, Tree};
-use crate::problems::kinds;
-use crate::problems::{Problem, TICK, list};
-use crate::proto::v1::{HealthFinding, HealthReport};
-use crate::raft::GroupId;
+use metrolith_catalog::meta::placement::copies;
+use metrolith_catalog::meta::{META, State, protocol};
+use metrolith_config::Role;
+use metrolith_env::problems::kinds;
+use metrolith_env::problems::{Problem, TICK, list};
+use metrolith_formats::proto::v1::{HealthFinding, HealthReport};
+use metrolith_model::NodeId;
+use metrolith_model::cold::{CollectTree, Tree};
+use metrolith_raft::GroupId;
 
 /// A node that has just returned still counts as slow for a while.
 const NETWORK_HOLD: Duration = Duration::from_secs(20);
@@ -248,10 +248,10 @@ impl Survey<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::{Node, Placement, shard_group};
-    use crate::model::{Epoch, ShardId};
-    use crate::proto::v1::{JobHealth, LedGroup};
-    use crate::raft::ReplicaId;
+    use metrolith_catalog::meta::{Node, Placement, shard_group};
+    use metrolith_formats::proto::v1::{JobHealth, LedGroup};
+    use metrolith_model::{Epoch, ShardId};
+    use metrolith_raft::ReplicaId;
 
     /// Each shard has a replica on every node.
     fn cluster(nodes: u64, shards: u32) -> State {

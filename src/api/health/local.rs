@@ -14,20 +14,20 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 
 use super::settings::SharedSettings;
-use crate::alerting::AlertingStateHandle;
-use crate::compact::Compactor;
-use crate::env::CLOCK_TOLERANCE_MS;
-use crate::env::disk::DiskSpace;
-use crate::ingest::Ingest;
-use crate::meta::placement::copies;
-use crate::model::NodeId;
-use crate::model::time::format_timestamp;
-use crate::peers::tls::Validity;
-use crate::problems::{DEFAULT_HOLD, Problem, Register, Source, kinds, list};
-use crate::proto::v1::{HealthFinding, HealthReport, LedGroup};
-use crate::query::Queries;
-use crate::raft::{self, Group, Host};
-use crate::{meta, scrape};
+use metrolith_alerting::AlertingStateHandle;
+use metrolith_catalog::meta;
+use metrolith_catalog::meta::placement::copies;
+use metrolith_env::CLOCK_TOLERANCE_MS;
+use metrolith_env::disk::DiskSpace;
+use metrolith_env::problems::{DEFAULT_HOLD, Problem, Register, Source, kinds, list};
+use metrolith_formats::proto::v1::{HealthFinding, HealthReport, LedGroup};
+use metrolith_ingest::Ingest;
+use metrolith_ingest::compact::Compactor;
+use metrolith_model::NodeId;
+use metrolith_model::time::format_timestamp;
+use metrolith_query::Queries;
+use metrolith_raft::peers::tls::Validity;
+use metrolith_raft::{Group, Host};
 
 pub(super) const ROUND: Duration = Duration::from_secs(5);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -60,9 +60,9 @@ pub struct Sources {
     pub compactor: Arc<Compactor>,
     pub alerting: AlertingStateHandle,
     pub problems: Register,
-    pub scrape: Arc<scrape::Manager>,
+    pub scrape: Arc<metrolith_scrape::Manager>,
     pub web: Box<dyn Fn() -> WebStatus + Send + Sync>,
-    pub raft_metrics: raft::Metrics,
+    pub raft_metrics: metrolith_raft::Metrics,
     pub meta_metrics: meta::Metrics,
     pub damaged_reads: Counter,
 }
@@ -121,7 +121,8 @@ impl LocalChecks {
             }
         };
         let own = |kind, text: String| Problem::new(kind, text).on(name);
-        let text = format!("The disk of {name} keeps taking over {:?} for an fsync.", raft::Metrics::SLOW_FSYNC);
+        let text =
+            format!("The disk of {name} keeps taking over {:?} for an fsync.", metrolith_raft::Metrics::SLOW_FSYNC);
         watch(&raft_metrics.log_slow_fsyncs, MINUTE / 2, own(&kinds::DISK_SLOW, text).after(2 * MINUTE));
         let text = format!("{name} has failed to write a snapshot, without which its log keeps growing.");
         watch(&raft_metrics.snapshots_failed, 5 * MINUTE, own(&kinds::SNAPSHOTS_FAILING, text));

@@ -6,8 +6,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::problems::kinds;
-use crate::proto::v1::{HealthFinding, HealthVerdict};
+use metrolith_env::problems::kinds;
+use metrolith_formats::proto::v1::{HealthFinding, HealthVerdict};
 
 /// For how many updates a series that has ended stays at 0. Self-monitoring writes no stale markers, so a series that
 /// just vanished would keep its last value for the lookback period.

@@ -19,13 +19,13 @@ use super::bucket;
 use super::cluster::Survey;
 use super::local::{LocalChecks, ROUND, Sources, hung_disk};
 use super::metrics::Metrics;
-use crate::env::work::run_blocking;
-use crate::meta::{self, Node};
-use crate::model::NodeId;
-use crate::model::cold::{ColdSort, CollectTree};
-use crate::problems::kinds::Kind;
-use crate::problems::{Problem, Register, Source};
-use crate::proto::v1::{HealthFinding, HealthReport, HealthVerdict};
+use metrolith_catalog::meta::{self, Node};
+use metrolith_env::problems::kinds::Kind;
+use metrolith_env::problems::{Problem, Register, Source};
+use metrolith_env::work::run_blocking;
+use metrolith_formats::proto::v1::{HealthFinding, HealthReport, HealthVerdict};
+use metrolith_model::NodeId;
+use metrolith_model::cold::{ColdSort, CollectTree};
 
 /// A round has time for two requests in a row.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,11 +6,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use super::local::{ROUND, Sources};
-use crate::config::LiveConfig;
-use crate::meta::TableEditor;
-use crate::model::time::format_time;
-use crate::problems::{Problem, kinds, list};
-use crate::recovery::undo::undo_period_ms;
+use metrolith_catalog::meta::TableEditor;
+use metrolith_config::LiveConfig;
+use metrolith_env::problems::{Problem, kinds, list};
+use metrolith_model::time::format_time;
+use metrolith_recovery::undo::undo_period_ms;
 
 /// Forgets the troubles of tables once they are over.
 pub(super) async fn recheck_tables(editor: &TableEditor, config: &LiveConfig) -> Infallible {

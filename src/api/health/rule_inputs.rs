@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::local::Sources;
-use crate::alerting::GroupOrigin;
-use crate::env::{LongLock, long_work};
-use crate::error::Error;
-use crate::model::cold::{CollectTree, Tree};
-use crate::model::{METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
 use crate::operator::RULE_NAMESPACE_PREFIX;
-use crate::problems::{Problem, Source, kinds};
-use crate::query::jobs::budget::QueryBudget;
+use metrolith_alerting::GroupOrigin;
+use metrolith_env::problems::{Problem, Source, kinds};
+use metrolith_env::{LongLock, long_work};
+use metrolith_model::cold::{CollectTree, Tree};
+use metrolith_model::error::Error;
+use metrolith_model::{METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
+use metrolith_query::jobs::budget::QueryBudget;
 
 const INTERVAL: Duration = Duration::from_secs(15);
 /// A tenant has a metric if it has a sample of this age.

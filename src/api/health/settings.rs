@@ -8,9 +8,9 @@ use std::sync::{Arc, Weak};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::scrape::Jobs;
-use crate::config::{Config, LiveConfig, LoadedConfig, Role};
-use crate::model::time_zone;
+use metrolith_config::scrape::Jobs;
+use metrolith_config::{Config, LiveConfig, LoadedConfig, Role};
+use metrolith_model::time_zone;
 
 /// Prefixes of keys.
 const OF_ALL_NODES: [&str; 12] = [

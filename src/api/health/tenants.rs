@@ -10,10 +10,10 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 
 use super::metrics::GaugeSet;
-use crate::ingest::Ingest;
-use crate::model::TenantId;
-use crate::model::cold::CollectTree;
-use crate::proto::v1::{TenantLoadReply, TenantLoadRequest};
+use metrolith_formats::proto::v1::{TenantLoadReply, TenantLoadRequest};
+use metrolith_ingest::Ingest;
+use metrolith_model::TenantId;
+use metrolith_model::cold::CollectTree;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -7,7 +7,7 @@
 use serde_json::{Value, json};
 
 use super::fields::{Fields, take};
-use crate::config::operator::ScrapeClass;
+use metrolith_config::operator::ScrapeClass;
 
 const LOGINS: [&str; 5] = ["authorization", "basic_auth", "bearer_token", "bearer_token_file", "oauth2"];
 

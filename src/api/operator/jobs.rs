@@ -11,14 +11,14 @@ use super::classes;
 use super::fields::{Fields, Lookup, take, translate};
 use super::relabelling::{KUBELET_LABELS, KUBELET_PORTS, Rules};
 use super::selector::Selector;
-use crate::config::Config;
-use crate::config::discovery::{DockerConfig, KubernetesRole, SwarmConfig};
-use crate::config::environment::process_variable;
-use crate::config::http::within;
-use crate::config::relabel::{Relabel, RelabelAction};
-use crate::config::scrape::ScrapeConfig;
-use crate::discovery::consul_token_of;
-use crate::model::TenantId;
+use metrolith_config::Config;
+use metrolith_config::discovery::{DockerConfig, KubernetesRole, SwarmConfig};
+use metrolith_config::environment::process_variable;
+use metrolith_config::http::within;
+use metrolith_config::relabel::{Relabel, RelabelAction};
+use metrolith_config::scrape::ScrapeConfig;
+use metrolith_model::TenantId;
+use metrolith_net::discovery::consul_token_of;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::fields::{Fields, take};
 use super::selector::{Expression, Relation, Selector};
-use crate::config::relabel::{Relabel, RelabelAction};
+use metrolith_config::relabel::{Relabel, RelabelAction};
 
 /// Those of the Service that the operator keeps for kubelets.
 pub(super) const KUBELET_LABELS: [(&str, &str); 3] = [

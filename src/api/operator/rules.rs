@@ -15,15 +15,15 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::alerting::replicated::command::DeleteGroups;
-use crate::alerting::ruler::group_task::RulerContext;
-use crate::alerting::ruler::posted::{define, set_group};
-use crate::alerting::ruler::rule_files::check_move;
-use crate::alerting::{Client, Definition, GroupKey, GroupOrigin};
-use crate::config::LiveConfig;
-use crate::model::TenantId;
-use crate::model::cold::Tree;
-use crate::rules::file::{FileOptions, read};
+use metrolith_alerting::replicated::command::DeleteGroups;
+use metrolith_alerting::ruler::group_task::RulerContext;
+use metrolith_alerting::ruler::posted::{define, set_group};
+use metrolith_alerting::ruler::rule_files::check_move;
+use metrolith_alerting::{Client, Definition, GroupKey, GroupOrigin};
+use metrolith_config::LiveConfig;
+use metrolith_model::TenantId;
+use metrolith_model::cold::Tree;
+use metrolith_rules::file::{FileOptions, read};
 
 /// Begins the namespace of an object's groups, before `NAMESPACE/NAME`.
 pub(crate) const RULE_NAMESPACE_PREFIX: &str = "prometheusRule/";

@@ -15,17 +15,17 @@ use tokio::sync::watch;
 
 use super::jobs::{Kind, Monitor};
 use super::rules::{self, RULE_NAMESPACE_PREFIX, Wanted};
-use crate::alerting::Definition;
-use crate::alerting::ruler::group_task::RulerContext;
-use crate::alerting::ruler::posted::check_group_count;
-use crate::config::scrape::ScrapeConfig;
-use crate::config::{Config, LiveConfig};
-use crate::discovery::kubernetes::documents::{Document, Documents, Store};
-use crate::env::{StateFile, long_work};
-use crate::model::TenantId;
-use crate::model::cold::{ColdSort, Tree};
-use crate::scrape::Manager;
-use crate::scrape::supplied::{Rejection, Supplied};
+use metrolith_alerting::Definition;
+use metrolith_alerting::ruler::group_task::RulerContext;
+use metrolith_alerting::ruler::posted::check_group_count;
+use metrolith_config::scrape::ScrapeConfig;
+use metrolith_config::{Config, LiveConfig};
+use metrolith_env::{StateFile, long_work};
+use metrolith_model::TenantId;
+use metrolith_model::cold::{ColdSort, Tree};
+use metrolith_net::discovery::kubernetes::documents::{Document, Documents, Store};
+use metrolith_scrape::Manager;
+use metrolith_scrape::supplied::{Rejection, Supplied};
 
 /// In the data directory (`format.md`).
 const SAVED_MONITORS: &str = "monitors.json";

@@ -3,12 +3,12 @@
 use serde_json::Value;
 
 use super::jobs::{Kind, Monitor};
-use crate::config::Config;
-use crate::config::scrape::ScrapeConfig;
-use crate::config::value::SettingValue;
-use crate::model::{Labels, TenantId};
-use crate::scrape::job::Job;
-use crate::scrape::target::Target;
+use metrolith_config::Config;
+use metrolith_config::scrape::ScrapeConfig;
+use metrolith_config::value::SettingValue;
+use metrolith_model::{Labels, TenantId};
+use metrolith_scrape::job::Job;
+use metrolith_scrape::target::Target;
 
 fn job(kind: Kind, namespace: &str, spec: &str) -> Result<ScrapeConfig, String> {
     let mut config = Config::default();

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use super::fields::{Fields, take, translate};
 use super::flags::Flags;
 use super::selector::Selector;
-use crate::config::operator::KINDS;
-use crate::config::scrape::parse_size;
-use crate::config::sending::DestinationConfig;
-use crate::config::{ByteSize, syntax};
+use metrolith_config::operator::KINDS;
+use metrolith_config::scrape::parse_size;
+use metrolith_config::sending::DestinationConfig;
+use metrolith_config::{ByteSize, syntax};
 
 /// The fields that select each of [`KINDS`] begin so.
 const SELECTOR_PREFIXES: [&str; 5] = ["serviceMonitor", "podMonitor", "probe", "scrapeConfig", "rule"];
@@ -323,7 +323,7 @@ impl ChartValues {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
+    use metrolith_config::Config;
 
     const PROMETHEUS: &str = "
 kind: Prometheus
@@ -355,7 +355,7 @@ spec:
     #[test]
     fn a_node_loads_the_values_and_the_rest_is_listed() {
         let (chart, file) = (convert(&[PROMETHEUS]).unwrap(), tempfile::NamedTempFile::new().unwrap());
-        std::fs::write(&file, crate::yaml::to_yaml(&chart.values["config"]).unwrap()).unwrap();
+        std::fs::write(&file, metrolith_config::yaml::to_yaml(&chart.values["config"]).unwrap()).unwrap();
         let variables = |name: &str| (name == "OPERATOR_VALUE_0").then(|| "token".to_owned());
         let config = Config::load(Some(file.path()), &variables, &[]).unwrap().config;
         let selectors = |plural| config.operator.selectors_of(plural);

@@ -21,12 +21,12 @@ use super::placement::{self, copies};
 use super::reply::{MetaReply, Refusal};
 use super::shard_map::Widths;
 use super::state::State;
-use crate::env::Rng;
-use crate::error::{Error, HasKind, Kind};
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, NodeId};
-use crate::proto::v1::RecoveryRequest;
-use crate::raft::{Group, GroupId, Members, ReplicaId};
+use metrolith_env::Rng;
+use metrolith_formats::proto::v1::RecoveryRequest;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::error::{Error, HasKind, Kind};
+use metrolith_model::{Epoch, NodeId};
+use metrolith_raft::{Group, GroupId, Members, ReplicaId};
 
 /// How long groups may take to elect a leader after losing a node, and how often they are polled.
 const ELECTION_WAIT: Duration = Duration::from_secs(10);

@@ -16,11 +16,11 @@ use super::command::Command;
 use super::protocol;
 use super::roles::roles_of;
 use super::state::State;
-use crate::error::{Error, Kind};
-use crate::model::NodeId;
-use crate::peers;
-use crate::proto::v1::{JoinRequest, PingRequest};
-use crate::raft::ReplicaId;
+use metrolith_formats::proto::v1::{JoinRequest, PingRequest};
+use metrolith_model::NodeId;
+use metrolith_model::error::{Error, Kind};
+use metrolith_raft::ReplicaId;
+use metrolith_raft::peers;
 
 /// Timeout for checking that a node is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

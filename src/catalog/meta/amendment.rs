@@ -24,9 +24,9 @@ use super::editor::to_error;
 use super::shard_map::Widths;
 use super::split::Split;
 use super::{Client, Command, Init, MetaReply, Placement, State, Table};
-use crate::error::Error;
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, TenantId};
+use metrolith_model::cold::CollectTree;
+use metrolith_model::error::Error;
+use metrolith_model::{Epoch, TenantId};
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Amendment {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::client::Client;
-use crate::raft::{Group, ReplicaStatuses};
+use metrolith_raft::{Group, ReplicaStatuses};
 
 /// How long a read waits for meta, and how long reads skip meta after a failure.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -57,16 +57,16 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     use super::*;
-    use crate::env::{Clock, SeededRng, SimDisk, SystemClock};
     use crate::meta::{self, META};
-    use crate::model::NodeId;
-    use crate::peers::Peers;
-    use crate::raft::{self, Bootstrap, Host, HostOptions};
+    use metrolith_env::{Clock, SeededRng, SimDisk, SystemClock};
+    use metrolith_model::NodeId;
+    use metrolith_raft::peers::Peers;
+    use metrolith_raft::{Bootstrap, Host, HostOptions};
 
     #[tokio::test]
     async fn reads_back_off_while_meta_is_unavailable() {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-        let metrics = raft::Metrics::register(&mut Registry::default());
+        let metrics = metrolith_raft::Metrics::register(&mut Registry::default());
         let (options, disk) = (HostOptions::new("/node", NodeId(1)), Arc::new(SimDisk::new(1)));
         let read_indexes = metrics.read_indexes.clone();
         let host = Host::open(options, disk, Arc::clone(&clock), Arc::new(SeededRng::new(3)), metrics).await.unwrap();

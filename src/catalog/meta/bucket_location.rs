@@ -10,10 +10,10 @@ use std::net::IpAddr;
 
 use super::editor::to_error;
 use super::{Client, Command, MetaReply, State};
-use crate::config::bucket_beside;
-use crate::env::work::run_blocking;
-use crate::error::{Error, Kind};
 use crate::store::relocation;
+use metrolith_config::bucket_beside;
+use metrolith_env::work::run_blocking;
+use metrolith_model::error::{Error, Kind};
 
 /// Moves the bucket out of a data directory of this machine, if it is in one. `joining` is the address of a node that
 /// is about to join. Fails with `Invalid` if only an operator can move the bucket.

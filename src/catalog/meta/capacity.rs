@@ -42,7 +42,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::NodeId;
+    use metrolith_model::NodeId;
 
     #[test]
     fn the_capacity_follows_the_smallest_node_and_its_share_of_the_shards() {

@@ -19,13 +19,13 @@ use futures::future::join_all;
 use super::command::Command;
 use super::machine::Views;
 use super::reply::{MetaReply, Refusal};
-use crate::env::Clock;
-use crate::error::{Error, HasKind, Kind};
-use crate::model::NodeId;
-use crate::model::cold::CollectTree;
-use crate::peers::Peers;
-use crate::proto::v1::{ProposeRequest, ReadIndexRequest};
-use crate::raft::{Group, GroupId, Members, RaftError, ReplicaId};
+use metrolith_env::Clock;
+use metrolith_formats::proto::v1::{ProposeRequest, ReadIndexRequest};
+use metrolith_model::NodeId;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::error::{Error, HasKind, Kind};
+use metrolith_raft::peers::Peers;
+use metrolith_raft::{Group, GroupId, Members, RaftError, ReplicaId};
 
 /// For proposals: total wait for a leader, retry interval, and timeout of one request.
 const LEADER_WAIT: Duration = Duration::from_secs(10);

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::codec::{FieldReader, FieldWriter, MetaDecodeError};
-use crate::model::cold::{CollectTree, Tree};
-use crate::model::{Epoch, NodeId, ShardId};
-use crate::raft::{GroupId, ReplicaId};
+use metrolith_model::cold::{CollectTree, Tree};
+use metrolith_model::{Epoch, NodeId, ShardId};
+use metrolith_raft::{GroupId, ReplicaId};
 
 /// Group of the meta state machine.
 pub const META: GroupId = GroupId(0);

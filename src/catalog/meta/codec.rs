@@ -11,11 +11,11 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 
 use super::split::Split;
-use crate::codec::ByteReader;
-use crate::codec::{VarintError, put_varint, read_varint, unzigzag, zigzag};
-use crate::config::LimitValues;
-use crate::model::TenantId;
-use crate::model::cold::CollectTree;
+use metrolith_config::LimitValues;
+use metrolith_model::TenantId;
+use metrolith_model::codec::ByteReader;
+use metrolith_model::codec::{VarintError, put_varint, read_varint, unzigzag, zigzag};
+use metrolith_model::cold::CollectTree;
 
 /// A decoding error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

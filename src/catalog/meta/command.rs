@@ -26,12 +26,12 @@ use bytes::Bytes;
 use super::cluster::{DEFAULT_REPLICATION, Node, NodeStatus, Placement};
 use super::codec::{FieldReader, FieldWriter, MetaDecodeError};
 use super::state::ClusterId;
-use crate::config::LimitValues;
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, NodeId, TenantId};
-use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::{self, AddFile, RemoveFile, TableChange, TableRules, TableSchema};
 use crate::store::catalog::entry_checksum::seal;
+use metrolith_config::LimitValues;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::{Epoch, NodeId, TenantId};
+use metrolith_raft::{GroupId, ReplicaId};
 
 /// Format version of entries and replies.
 pub(super) const VERSION: u64 = 1;

@@ -24,12 +24,12 @@ use super::metrics::Metrics;
 use super::reply::MetaReply;
 use super::state::{State, Table};
 use super::upgrade;
-use crate::env::{Backoff, Clock};
-use crate::error::{Error, HasKind, Kind};
-use crate::model::TenantId;
 use crate::store::catalog::{TableSchema, Tables, VersionWrite, checkpoint, write_version};
 use crate::store::layout::TableDir;
 use crate::store::{self, Bucket};
+use metrolith_env::{Backoff, Clock};
+use metrolith_model::TenantId;
+use metrolith_model::error::{Error, HasKind, Kind};
 
 /// Tables copied at a time.
 const TABLES_IN_FLIGHT: usize = 32;

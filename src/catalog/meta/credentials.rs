@@ -9,7 +9,7 @@
 
 use super::cluster::Node;
 use super::protocol;
-use crate::config::{Config, GrpcTls};
+use metrolith_config::{Config, GrpcTls};
 
 const IDENTIFIER: &str = "auth";
 

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use super::amendment::Amendment;
 use super::editor::to_error;
 use super::{Client, State, Views, protocol};
-use crate::error::{Error, HasKind};
-use crate::model::TenantId;
 use crate::store::{self, Bucket};
+use metrolith_model::TenantId;
+use metrolith_model::error::{Error, HasKind};
 
 const WITHHELD_BY_CLUSTER: &str = "not sent: this cluster is a drill until `metrolith cluster promote`";
 const WITHHELD_BY_TENANT: &str = "not sent: this tenant is a drill until `metrolith cluster promote --tenant`";

@@ -13,12 +13,12 @@ use super::command::{Command, Commit};
 use super::reply::{MetaReply, Refusal};
 use super::state::State;
 use super::upgrade::schema_for;
-use crate::error::{Error, HasKind, Kind};
-use crate::model::TenantId;
-use crate::model::cold::CollectTree;
 use crate::store::Bucket;
 use crate::store::catalog::actions::table_lines;
 use crate::store::catalog::{TableChange, TableSchema, TableSnapshot, Tables, checkpoint};
+use metrolith_model::TenantId;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::error::{Error, HasKind, Kind};
 
 /// Maximum attempts of a conditional commit. An attempt fails if another commit to the table comes first.
 pub const MAX_ATTEMPTS: usize = 50;

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use super::machine::Views;
 use super::state::Table;
-use crate::env::disk::{self, Disk};
-use crate::model::TenantId;
 use crate::store::Tables;
 use crate::store::catalog::{Horizon, HorizonFile};
+use metrolith_env::disk::{self, Disk};
+use metrolith_model::TenantId;
 
 /// Gathers the commits of one flush, and paces the attempts while the bucket is away.
 const READ_DELAY: Duration = Duration::from_secs(5);

@@ -19,9 +19,9 @@ use super::client::Client;
 use super::command::Command;
 use super::reply::{MetaReply, Refusal};
 use super::state::State;
-use crate::error::{Error, HasKind, Kind};
-use crate::model::NodeId;
-use crate::model::cold::ColdSort;
+use metrolith_model::NodeId;
+use metrolith_model::cold::ColdSort;
+use metrolith_model::error::{Error, HasKind, Kind};
 
 /// How often a node renews its leases and checks the renewals of others.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);

@@ -18,8 +18,8 @@ use super::command::Command;
 use super::reply::{MetaReply, Refusal};
 use super::snapshot;
 use super::state::State;
-use crate::model::TenantId;
-use crate::raft::{SnapshotWriter, StateMachine};
+use metrolith_model::TenantId;
+use metrolith_raft::{SnapshotWriter, StateMachine};
 
 /// Maximum snapshot size to read; enough for the pending table versions and a million tenants.
 const SNAPSHOT_MAX_BYTES: u64 = 1 << 30;

@@ -8,9 +8,9 @@
 use std::collections::BTreeSet;
 
 use super::state::State;
-use crate::model::NodeId;
-use crate::model::cold::CollectTree;
-use crate::raft::GroupId;
+use metrolith_model::NodeId;
+use metrolith_model::cold::CollectTree;
+use metrolith_raft::GroupId;
 
 /// Maximum number of nodes listed in a message.
 const MAX_LISTED_NODES: usize = 5;
@@ -55,8 +55,8 @@ impl State {
 mod tests {
     use super::*;
     use crate::meta::{Node, Placement, shard_group};
-    use crate::model::{Epoch, ShardId};
-    use crate::raft::ReplicaId;
+    use metrolith_model::{Epoch, ShardId};
+    use metrolith_raft::ReplicaId;
 
     /// Builds a state from the nodes of each shard; node `n` is named `n<n>`.
     fn state(shard_nodes: &[&[u64]]) -> State {

@@ -11,9 +11,9 @@
 use std::collections::BTreeSet;
 
 use super::cluster::Placement;
-use crate::model::NodeId;
-use crate::model::cold::CollectTree;
-use crate::raft::{Members, ReplicaId};
+use metrolith_model::NodeId;
+use metrolith_model::cold::CollectTree;
+use metrolith_raft::{Members, ReplicaId};
 
 /// The leader's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -25,9 +25,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::cluster::{META, Node, NodeStatus, Placement, shard_group};
 use super::state::State;
-use crate::model::cold::{ColdSort, CollectTree};
-use crate::model::{Epoch, NodeId, ShardId};
-use crate::raft::{GroupId, ReplicaId};
+use metrolith_model::cold::{ColdSort, CollectTree};
+use metrolith_model::{Epoch, NodeId, ShardId};
+use metrolith_raft::{GroupId, ReplicaId};
 
 pub mod copies;
 mod leaders;

@@ -20,10 +20,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::command::RestoredTable;
-use crate::model::Epoch;
 use crate::store::catalog::{TableSnapshot, Tables, foreign};
 use crate::store::layout::{self, BlockOrigin, DataFile, DirEncoding, TableDir};
 use crate::store::{Bucket, Error};
+use metrolith_model::Epoch;
 
 /// Tables read at a time.
 const TABLES_IN_FLIGHT: usize = 8;

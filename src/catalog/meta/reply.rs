@@ -12,9 +12,9 @@ use bytes::Bytes;
 
 use super::codec::{FieldWriter, MetaDecodeError};
 use super::command::{VERSION, open};
-use crate::error::{HasKind, Kind};
-use crate::model::{NodeId, TenantId};
-use crate::raft::{GroupId, ReplicaId};
+use metrolith_model::error::{HasKind, Kind};
+use metrolith_model::{NodeId, TenantId};
+use metrolith_raft::{GroupId, ReplicaId};
 
 /// Meta's reply to a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,7 +13,7 @@
 use super::cluster::Node;
 use super::protocol;
 use super::state::State;
-use crate::config::{Role, RoleSet};
+use metrolith_config::{Role, RoleSet};
 
 /// Identifier that precedes the roles in the build metadata of a version.
 const IDENTIFIER: &str = "roles";

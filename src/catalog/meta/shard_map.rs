@@ -13,8 +13,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::split::{Split, Splits};
-use crate::model::labels::series_hash;
-use crate::model::{Epoch, SeriesHashes, ShardId, ShardKey, TenantId};
+use metrolith_model::labels::series_hash;
+use metrolith_model::{Epoch, SeriesHashes, ShardId, ShardKey, TenantId};
 
 /// The widths of an epoch's tenants. An unlisted tenant is at home, and `None` spreads all tenants.
 pub type Widths = Option<BTreeMap<TenantId, u32>>;
@@ -197,7 +197,7 @@ impl TenantMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::ByteReader;
+    use metrolith_model::codec::ByteReader;
 
     fn of_hash(hash: u64) -> SeriesHashes {
         SeriesHashes::of_hash(hash)

@@ -33,9 +33,9 @@ use super::codec::{FieldReader, FieldWriter, MetaDecodeError};
 use super::recorded_time::RecordedTime;
 use super::shard_map::ShardMap;
 use super::state::{ClusterId, Lease, State, Table, TableTransaction};
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, NodeId};
-use crate::raft::GroupId;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::{Epoch, NodeId};
+use metrolith_raft::GroupId;
 
 const MAGIC: &[u8; 4] = b"MTLM";
 const VERSION_WITHOUT_TIME: u64 = 3;

@@ -20,9 +20,9 @@ use std::sync::Arc;
 
 use hashbrown::HashSet;
 
-use crate::codec::{ByteReader, Malformed, put_varint};
-use crate::model::cold::ColdSort;
-use crate::model::{ShardId, ShardKey};
+use metrolith_model::codec::{ByteReader, Malformed, put_varint};
+use metrolith_model::cold::ColdSort;
+use metrolith_model::{ShardId, ShardKey};
 
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Split {

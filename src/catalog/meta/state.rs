@@ -37,12 +37,12 @@ use super::recorded_time::RecordedTime;
 use super::reply::{Committed, MetaReply, Refusal};
 use super::shard_map::ShardMap;
 use super::split::Splits;
-use crate::config::{ApiLimits, LimitValues};
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, NodeId, TenantId};
-use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir, parse_flush_app_id};
+use metrolith_config::{ApiLimits, LimitValues};
+use metrolith_model::cold::CollectTree;
+use metrolith_model::{Epoch, NodeId, TenantId};
+use metrolith_raft::{GroupId, ReplicaId};
 
 /// The sequence number stored in `State::applications` for a shard of a retired epoch, once its transactions are
 /// dropped from the tables. Any later commit of that shard then looks like a repeat, matches no transaction, and is

@@ -12,10 +12,10 @@
 use std::time::Duration;
 
 use super::machine::Views;
-use crate::model::TenantId;
 use crate::store::catalog::{Tables, checkpoint};
 use crate::store::gc::{self, DecidedCommits, LogRetention, SweepStats};
 use crate::store::{Bucket, Error, Metrics};
+use metrolith_model::TenantId;
 
 /// The inputs of one pass.
 pub struct Sweep<'a> {

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use super::{Client, Command, MetaReply, State, Views};
-use crate::config::{LimitValues, LiveConfig};
-use crate::error::{Error, HasKind, Kind};
-use crate::model::TenantId;
+use metrolith_config::{LimitValues, LiveConfig};
+use metrolith_model::TenantId;
+use metrolith_model::error::{Error, HasKind, Kind};
 
 /// Bounds the size of meta's snapshot.
 const MAX_TENANTS: usize = 100_000;

@@ -11,10 +11,10 @@ use super::command::{Command, Commit};
 use super::protocol;
 use super::reply::{MetaReply, Refusal};
 use super::state::State;
-use crate::error::{Error, HasKind, Kind};
-use crate::model::TenantId;
 use crate::store::catalog::TableSchema;
 use crate::store::layout::{DirEncoding, TableDir, needs_encoding};
+use metrolith_model::TenantId;
+use metrolith_model::error::{Error, HasKind, Kind};
 
 /// Application id of schema commits.
 const APP: &str = "schema";
@@ -85,8 +85,8 @@ mod tests {
     use crate::meta::cluster::Node;
     use crate::meta::command::{Init, RestoredTable};
     use crate::meta::state::ClusterId;
-    use crate::model::{Epoch, NodeId};
     use crate::store::catalog::TableRules;
+    use metrolith_model::{Epoch, NodeId};
 
     fn schema(version: u32) -> TableSchema {
         TableSchema { version, json: "{}".into(), rules: (version > 1).then(TableRules::read_only) }

@@ -44,8 +44,8 @@ use super::mounted::MountedStore;
 use super::outage::InOutage;
 use super::transport::RequestCounts;
 use super::versioning::Versioning;
-use crate::env::machine;
-use crate::problems::Register;
+use metrolith_env::machine;
+use metrolith_env::problems::Register;
 
 /// Larger objects use multipart uploads, so that a lost connection costs only one part.
 const MULTIPART_BYTES: usize = 16 << 20;

@@ -54,12 +54,12 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::error::Error;
 use super::fetch_stats::{self, FetchStats};
 use super::metrics::Metrics;
-use crate::block::FileCache;
 use disk::CacheDirectory;
 pub use integrity::{DamageMetrics, Integrity};
+use metrolith_storage::block::FileCache;
 
 /// The unit of caching.
-pub const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
+pub const CACHE_PART_BYTES: u64 = metrolith_storage::block::PART_BYTES;
 /// Maximum parts per request (4 MiB).
 const MAX_PARTS_PER_FETCH: u64 = 64;
 /// The size of the largest fetch.

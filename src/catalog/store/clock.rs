@@ -10,7 +10,7 @@ use object_store::path::Path;
 use super::bucket::Bucket;
 use super::error::Error;
 use super::layout;
-use crate::env::Clock;
+use metrolith_env::Clock;
 
 /// Minimum skew between the two clocks that logs a warning.
 const SKEW_WARNING_MS: u64 = 3_600_000;
@@ -43,8 +43,8 @@ impl Bucket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::SystemClock;
-    use crate::env::clock::ManualClock;
+    use metrolith_env::SystemClock;
+    use metrolith_env::clock::ManualClock;
 
     #[tokio::test]
     async fn uses_the_earlier_clock() {

@@ -18,7 +18,7 @@ use super::credentials::{aws, google};
 use super::outage::InOutage;
 use super::transport::{Connector, RequestCounts};
 use super::versioning::Versioning;
-use crate::env::long_work;
+use metrolith_env::long_work;
 
 /// Retries a failed request only briefly, so that an outage is reported soon. Callers that can wait longer retry the
 /// entire operation.

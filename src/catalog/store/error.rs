@@ -5,8 +5,8 @@
 //! *Not here:* retrying a request (`bucket`), retrying the write of a table version for hours (`meta::copier`).
 
 use super::catalog::ForeignCommit;
-use crate::error::{HasKind, Kind, root_cause};
-use crate::model::TenantId;
+use metrolith_model::TenantId;
+use metrolith_model::error::{HasKind, Kind, root_cause};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::hedging::Hedging;
 use super::policies::InArchiveTier;
-use crate::error::root_cause;
+use metrolith_model::error::root_cause;
 
 /// Maximum time that a read may receive no data.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -40,7 +40,7 @@ use super::catalog::{TableSnapshot, checkpoint};
 use super::error::Error;
 use super::layout::{self, BlockOrigin, DataFile, LogFile, TableDir};
 use super::metrics::Metrics;
-use crate::model::Epoch;
+use metrolith_model::Epoch;
 
 /// The Delta transaction id that records the last decided sequence number of compactions.
 pub const DECIDED_APP_ID: &str = "compactions-decided";

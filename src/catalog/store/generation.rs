@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::bucket::Bucket;
 use super::error::Error;
 use super::layout::{BACKUP_OF, GENERATION, GENERATION_OWNERS, RESTORING, TableDir};
-use crate::env::Rng;
+use metrolith_env::Rng;
 
 const COPY: &str = "copy-";
 /// Releases that know no drills take this for an unfinished restore, and so do not start on it.

@@ -17,9 +17,9 @@ use std::fmt;
 use object_store::path::{Path, PathPart};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::block::{FileKind, StoredKind, StoredName};
-pub use crate::model::time::date_of;
-use crate::model::{BlockName, Epoch, NodeId, ShardId, TenantId};
+pub use metrolith_model::time::date_of;
+use metrolith_model::{BlockName, Epoch, NodeId, ShardId, TenantId};
+use metrolith_storage::block::{FileKind, StoredKind, StoredName};
 
 /// The resolution of blocks that hold every sample.
 pub const RAW: &str = "raw";
@@ -483,7 +483,7 @@ mod tests {
 
     #[test]
     fn names_of_version_2_are_pinned() {
-        use crate::block::Version;
+        use metrolith_storage::block::Version;
         let name = BlockName::of_flush(Epoch(1), ShardId(7), -5, 12);
         let [old, new] = [Version::V1, Version::V2].map(|version| version.stored_name(&name, 0xabc));
         assert_eq!(new.to_string(), "1-007--5-00000012-v2-0000000000000abc");

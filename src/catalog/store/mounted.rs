@@ -147,8 +147,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::error::{HasKind, Kind};
     use crate::store::Bucket;
+    use metrolith_model::error::{HasKind, Kind};
 
     #[tokio::test]
     async fn writes_fail_while_unmounted() {

@@ -14,7 +14,7 @@ use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, sleep};
 
 use super::layout;
-use crate::env::Backoff;
+use metrolith_env::Backoff;
 
 /// As long as a command waits for a node. The signature of a request is valid for 15 minutes.
 const MAX_WAIT: Duration = Duration::from_secs(120);

@@ -14,7 +14,7 @@ use futures::TryStreamExt;
 use super::bucket::Bucket;
 use super::error::Error;
 use super::layout::{self, TableDir};
-use crate::model::cold::CollectTree;
+use metrolith_model::cold::CollectTree;
 
 impl Bucket {
     pub async fn register_table(&self, dir: &TableDir) -> Result<(), Error> {

@@ -16,7 +16,7 @@ use percent_encoding::percent_decode_str;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::{Bucket, Error};
-use crate::config::bucket_beside;
+use metrolith_config::bucket_beside;
 
 /// What every data directory of a member has.
 const DATA_DIR_CONTENTS: [&str; 2] = ["node.json", "raft"];

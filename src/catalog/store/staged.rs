@@ -74,8 +74,8 @@ mod tests {
     use object_store::{ObjectStoreExt, path};
 
     use super::*;
-    use crate::env::{Clock, SystemClock};
     use crate::store::Bucket;
+    use metrolith_env::{Clock, SystemClock};
 
     #[tokio::test]
     async fn removes_old_staging_files_and_keeps_objects() {

@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::outage::{InOutage, WaitOutOutages};
 use super::policies::FollowPolicies;
-use crate::env::names;
-use crate::env::{Backoff, Rng, SystemRng};
+use metrolith_env::names;
+use metrolith_env::{Backoff, Rng, SystemRng};
 
 /// How long a throttled request is repeated. Its signature is valid for 15 minutes.
 const THROTTLING_TIMEOUT: Duration = Duration::from_secs(90);

@@ -17,16 +17,16 @@ use reqwest::Method;
 use tokio::runtime::Runtime;
 
 use super::location::{Backup, Manifest};
-use crate::block;
 use crate::cli::progress::Progress;
 use crate::cli::server::{Refusal, RetryingClient};
 use crate::cli::{chain, columns::printable, units};
-use crate::env::rng;
-use crate::env::work::WaitFor;
-use crate::error::{HasKind, Kind};
-use crate::store::catalog::{Block, TableSnapshot, checkpoint};
-use crate::store::layout::{self, TableDir};
-use crate::store::{self, Bucket, Tables};
+use metrolith_catalog::store::catalog::{Block, TableSnapshot, checkpoint};
+use metrolith_catalog::store::layout::{self, TableDir};
+use metrolith_catalog::store::{self, Bucket, Tables};
+use metrolith_env::rng;
+use metrolith_env::work::WaitFor;
+use metrolith_model::error::{HasKind, Kind};
+use metrolith_storage::block;
 
 const THREADS: usize = 8;
 const PART_BYTES: u64 = 16 << 20;

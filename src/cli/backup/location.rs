@@ -18,11 +18,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::table::print;
 use crate::cli::units;
-use crate::model::cold::Tree;
-use crate::recovery::messages::Settings;
-use crate::store::catalog::{checkpoint, foreign};
-use crate::store::layout::{self, TableDir};
-use crate::store::{Bucket, TableSnapshot};
+use metrolith_catalog::store::catalog::{checkpoint, foreign};
+use metrolith_catalog::store::layout::{self, TableDir};
+use metrolith_catalog::store::{Bucket, TableSnapshot};
+use metrolith_model::cold::Tree;
+use metrolith_recovery::messages::Settings;
 
 const BACKUPS: &str = "_metrolith/backups";
 const SET_ASIDE: &str = "_metrolith/set-aside";

@@ -7,7 +7,7 @@
 
 use anyhow::{anyhow, bail};
 
-use crate::recovery::drills::RestoreTarget;
+use metrolith_recovery::drills::RestoreTarget;
 
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(super) struct Purpose {

@@ -18,19 +18,19 @@ use crate::cli::ownership::{directory_of, write_to_bucket};
 use crate::cli::server::ServerArgs;
 use crate::cli::table::print;
 use crate::cli::{columns::printable, units};
-use crate::config::bucket_url;
-use crate::env::work::WaitFor;
-use crate::env::{SystemRng, crash};
 use crate::node::is_data_dir;
-use crate::proto::compressed::decode;
-use crate::raft::GroupId;
-use crate::recovery::backups::BackupTimes;
-use crate::recovery::objects::Source;
-use crate::recovery::restored::{SETTINGS_INDEX, remove_settings};
-use crate::store::Bucket;
-use crate::store::catalog::tables::newest_version;
-use crate::store::generation::{Generation, Marker, new_copy_id};
-use crate::store::layout::{self, TableDir};
+use metrolith_catalog::store::Bucket;
+use metrolith_catalog::store::catalog::tables::newest_version;
+use metrolith_catalog::store::generation::{Generation, Marker, new_copy_id};
+use metrolith_catalog::store::layout::{self, TableDir};
+use metrolith_config::bucket_url;
+use metrolith_env::work::WaitFor;
+use metrolith_env::{SystemRng, crash};
+use metrolith_formats::proto::compressed::decode;
+use metrolith_raft::GroupId;
+use metrolith_recovery::backups::BackupTimes;
+use metrolith_recovery::objects::Source;
+use metrolith_recovery::restored::{SETTINGS_INDEX, remove_settings};
 
 const EXAMPLES: &str = "\
 Examples:

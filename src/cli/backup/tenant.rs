@@ -22,13 +22,13 @@ use crate::cli::import::data_dir::restore_settings_at;
 use crate::cli::server::{RetryingClient, ServerArgs};
 use crate::cli::table::print;
 use crate::cli::units;
-use crate::env::work::WaitFor;
-use crate::model::TenantId;
-use crate::recovery::drills::RestoreTarget;
-use crate::recovery::messages::{Settings, TenantSettings};
-use crate::recovery::refill::{OfferedBlock, RefillPlan};
-use crate::recovery::undo::Effect;
-use crate::store::catalog::{Block, TableSnapshot};
+use metrolith_catalog::store::catalog::{Block, TableSnapshot};
+use metrolith_env::work::WaitFor;
+use metrolith_model::TenantId;
+use metrolith_recovery::drills::RestoreTarget;
+use metrolith_recovery::messages::{Settings, TenantSettings};
+use metrolith_recovery::refill::{OfferedBlock, RefillPlan};
+use metrolith_recovery::undo::Effect;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Options {

@@ -11,7 +11,7 @@ use crate::cli::ownership;
 use crate::cli::serve::restrict_umask;
 use crate::cli::table::print;
 use crate::node::survivor::{Survivor, finish_recovery, is_recovery_prepared};
-use crate::store::Bucket;
+use metrolith_catalog::store::Bucket;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 
 use super::view::{ClusterStatus, ReportedGroup};
 use crate::cli::columns;
-use crate::config::value::SettingValue;
-use crate::raft::GroupId;
+use metrolith_config::value::SettingValue;
+use metrolith_raft::GroupId;
 
 /// Formats the problems, a cluster summary, the nodes and the groups.
 pub(super) fn table(view: &ClusterStatus) -> String {

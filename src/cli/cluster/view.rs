@@ -10,13 +10,13 @@ use std::fmt::Write as _;
 use serde::Deserialize;
 
 use crate::cli::columns;
-use crate::config::{Role, RoleSet};
-use crate::env::CLOCK_TOLERANCE_MS;
-use crate::meta::placement::copies::{self, ShardRanges};
-use crate::meta::protocol;
-use crate::meta::state::SHARDS_MAX;
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, ShardId};
+use metrolith_catalog::meta::placement::copies::{self, ShardRanges};
+use metrolith_catalog::meta::protocol;
+use metrolith_catalog::meta::state::SHARDS_MAX;
+use metrolith_config::{Role, RoleSet};
+use metrolith_env::CLOCK_TOLERANCE_MS;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::{Epoch, ShardId};
 
 /// With fewer shards per node, the loads of the nodes differ too much.
 const MIN_SHARDS_PER_NODE: usize = 2;

@@ -14,9 +14,9 @@ use super::dashboard::{self, is_dashboard};
 use super::expressions::{Expression, Gap};
 use super::syntax::has_log_pipeline;
 use super::variables::{Variables, items};
-use crate::config::syntax::explain;
-use crate::promql::{ParseOptions, parse};
-use crate::yaml::{self, YamlNode};
+use metrolith_config::syntax::explain;
+use metrolith_config::yaml::{self, YamlNode};
+use metrolith_promql::{ParseOptions, parse};
 
 /// Extensions, or whole names, of files that neither Prometheus nor Grafana reads queries from.
 const OTHER_FILES: [&str; 11] =

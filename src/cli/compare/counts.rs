@@ -12,11 +12,11 @@ use super::report::{Differences, Report};
 use super::{Comparison, Window};
 use crate::cli::server::Refusal;
 use crate::cli::units;
-use crate::model::cold::Tree;
-use crate::model::hours::{ceil_hour, floor_hour};
-use crate::model::time::DAY_MS;
-use crate::model::{METRIC_NAME, Matcher};
-use crate::store::layout::date_of;
+use metrolith_catalog::store::layout::date_of;
+use metrolith_model::cold::Tree;
+use metrolith_model::hours::{ceil_hour, floor_hour};
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{METRIC_NAME, Matcher};
 
 /// The longest span that one request may declare empty. Mimir can be set to shorten longer requests without a word, and
 /// VictoriaMetrics ignores the times of those over 40 days.

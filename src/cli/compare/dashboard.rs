@@ -15,9 +15,9 @@ use serde_json::Value;
 use super::expressions::{Expression, Gap};
 use super::syntax::has_log_pipeline;
 use super::variables::{Variables, declared, items};
-use crate::model::METRIC_NAME;
-use crate::model::cold::CollectTree;
-use crate::promql::ast::{Ast, Expr};
+use metrolith_model::METRIC_NAME;
+use metrolith_model::cold::CollectTree;
+use metrolith_promql::ast::{Ast, Expr};
 
 /// Where the data sources without an `expr` keep their query.
 const OTHER_QUERY_FIELDS: [&str; 6] = ["query", "rawSql", "target", "queryText", "measurement", "metricName"];
@@ -209,7 +209,7 @@ mod tests {
 
     use super::*;
     use crate::cli::compare::Window;
-    use crate::env::{Rng, SeededRng};
+    use metrolith_env::{Rng, SeededRng};
 
     /// The hour before 2026-01-01 01:00, in steps of a minute.
     fn globals(given: &[(&str, &str)]) -> Variables {

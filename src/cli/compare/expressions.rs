@@ -12,9 +12,9 @@ use anyhow::{Context, ensure};
 
 use super::variables::Variables;
 use super::{Args, contents};
-use crate::model::cold::{ColdSort, CollectTree};
-use crate::promql::ast::Ast;
-use crate::yaml::read_text;
+use metrolith_config::yaml::read_text;
+use metrolith_model::cold::{ColdSort, CollectTree};
+use metrolith_promql::ast::Ast;
 
 pub(super) struct Expression {
     /// The file, and the rule or panel.

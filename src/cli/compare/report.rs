@@ -11,7 +11,7 @@ use crate::cli::chain;
 use crate::cli::columns::printable;
 use crate::cli::progress::Progress;
 use crate::cli::server::{Refusal, without_passwords};
-use crate::model::cold::ColdSort;
+use metrolith_model::cold::ColdSort;
 
 pub(super) struct Report {
     pub progress: Progress,

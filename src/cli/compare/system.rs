@@ -18,10 +18,10 @@ use super::counts::{MAX_SPAN_MS, split};
 use super::{Args, Window};
 use crate::cli::query::time::seconds;
 use crate::cli::server::{Refusal, RetryingClient, ServerArgs};
-use crate::model::hours::{ceil_hour, floor_hour};
-use crate::model::time::DAY_MS;
-use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher};
-use crate::promql::ast::{Ast, Expr};
+use metrolith_model::hours::{ceil_hour, floor_hour};
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{Labels, METRIC_NAME, MatchOp, Matcher};
+use metrolith_promql::ast::{Ast, Expr};
 
 const OLD_AUTHORIZATION_VARIABLE: &str = "METROLITH_OLD_AUTHORIZATION";
 /// Turn off VictoriaMetrics' cache, and its and Thanos' partial responses. Other systems ignore them.
@@ -268,7 +268,7 @@ fn as_if_labelled(matchers: &[Matcher], labels: &[(String, String)]) -> Result<V
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::promql::parse_selector;
+    use metrolith_promql::parse_selector;
 
     #[test]
     fn the_old_system_is_asked_as_if_it_had_the_added_labels() {

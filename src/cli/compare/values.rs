@@ -10,9 +10,9 @@ use super::report::{Differences, Report};
 use super::system::{Points, without_name};
 use crate::cli::server::{Refusal, without_passwords};
 use crate::cli::units;
-use crate::model::Labels;
-use crate::model::hours::ceil_hour;
-use crate::promql::ast::Ast;
+use metrolith_model::Labels;
+use metrolith_model::hours::ceil_hour;
+use metrolith_promql::ast::Ast;
 
 /// The series of one answer.
 type Answer = BTreeMap<Labels, Points>;

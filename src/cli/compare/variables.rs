@@ -15,11 +15,11 @@ use serde_json::Value;
 
 use super::Window;
 use super::syntax::{Place, places};
-use crate::model::cold::{CollectTree, Tree};
-use crate::model::time::format_duration_ms;
-use crate::model::{MatchOp, Matcher};
-use crate::promql::ast::{Ast, Expr};
-use crate::promql::{ParseOptions, parse};
+use metrolith_model::cold::{CollectTree, Tree};
+use metrolith_model::time::format_duration_ms;
+use metrolith_model::{MatchOp, Matcher};
+use metrolith_promql::ast::{Ast, Expr};
+use metrolith_promql::{ParseOptions, parse};
 
 /// `$name`, `${name.field:format}` or `[[name:format]]`. `$1` belongs to `label_replace`.
 const REFERENCE: &str = r"\$([A-Za-z_]\w*)|\$\{([A-Za-z_][\w.-]*)(?::([^}]*))?\}|\[\[([A-Za-z_]\w*)(?::(\w*))?\]\]";

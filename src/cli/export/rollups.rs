@@ -15,12 +15,12 @@ use flate2::write::GzEncoder;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Args, Counts, ExportFormat, PartialFile, Selection, is_replaceable};
-use crate::block::rollup_line::RollupLine;
 use crate::cli::progress::Progress;
 use crate::cli::reader::Rollups;
 use crate::cli::units;
-use crate::model::TimeRange;
-use crate::transfer::rollups::FILE_SUFFIX;
+use metrolith_model::TimeRange;
+use metrolith_storage::block::rollup_line::RollupLine;
+use metrolith_transfer::rollups::FILE_SUFFIX;
 
 /// Where the rollups go; `None` if the output is a stream and no file is named.
 pub(super) fn target(args: &Args, range: TimeRange) -> anyhow::Result<Option<PathBuf>> {
@@ -111,11 +111,11 @@ mod tests {
     use std::io::BufRead;
 
     use super::*;
-    use crate::block::RollupSeries;
-    use crate::model::hours::Summary;
-    use crate::model::{Columns, Labels};
-    use crate::transfer::decompressed;
-    use crate::transfer::rollups::parse_line;
+    use metrolith_model::hours::Summary;
+    use metrolith_model::{Columns, Labels};
+    use metrolith_storage::block::RollupSeries;
+    use metrolith_transfer::decompressed;
+    use metrolith_transfer::rollups::parse_line;
 
     #[test]
     fn a_restart_takes_back_the_pages_of_its_period() {

@@ -10,12 +10,12 @@ use super::{Counts, Selection};
 use crate::cli::progress::Progress;
 use crate::cli::reader::is_selected;
 use crate::cli::units;
-use crate::model::TimeRange;
-use crate::model::cold::ColdSort;
-use crate::model::time::{DAY_MS, WINDOW_MS};
-use crate::query::lookups::export::scan::WholeSeries;
-use crate::transfer::Series;
-use crate::transfer::export::Exporter;
+use metrolith_model::TimeRange;
+use metrolith_model::cold::ColdSort;
+use metrolith_model::time::{DAY_MS, WINDOW_MS};
+use metrolith_query::lookups::export::scan::WholeSeries;
+use metrolith_transfer::Series;
+use metrolith_transfer::export::Exporter;
 
 /// The time spans that a slice may have, each a multiple of the one before.
 const SLICE_LENGTHS_MS: [i64; 5] = [60_000, 600_000, WINDOW_MS, DAY_MS / 3, DAY_MS];

@@ -13,20 +13,20 @@ use tokio::runtime::Runtime;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Counts, Selection};
-use crate::block::rollup_line::with_hours;
-use crate::block::{BlockWriter, RollupSeries, Scratch, SeriesInput, WriterOptions, order};
 use crate::cli::progress::Progress;
 use crate::cli::reader::{Rollups, is_selected};
 use crate::cli::units;
-use crate::env::work::WaitFor;
-use crate::model::cold::ColdSort;
-use crate::model::labels::series_hash;
-use crate::model::time::DAY_MS;
-use crate::model::{BlockName, TenantId, TimeRange};
-use crate::store::Bucket;
-use crate::store::catalog::actions::{commit_lines, table_lines};
-use crate::store::catalog::{AddFile, BlockTags, FileStats, TableSchema};
-use crate::store::layout::{self, DataFile, DirEncoding, HOURLY, RAW, TableDir, stored_kind_name};
+use metrolith_catalog::store::Bucket;
+use metrolith_catalog::store::catalog::actions::{commit_lines, table_lines};
+use metrolith_catalog::store::catalog::{AddFile, BlockTags, FileStats, TableSchema};
+use metrolith_catalog::store::layout::{self, DataFile, DirEncoding, HOURLY, RAW, TableDir, stored_kind_name};
+use metrolith_env::work::WaitFor;
+use metrolith_model::cold::ColdSort;
+use metrolith_model::labels::series_hash;
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{BlockName, TenantId, TimeRange};
+use metrolith_storage::block::rollup_line::with_hours;
+use metrolith_storage::block::{BlockWriter, RollupSeries, Scratch, SeriesInput, WriterOptions, order};
 
 /// Lies beside the directory of the tables.
 pub(in crate::cli) const METADATA_FILE: &str = "metadata.json";

@@ -16,17 +16,17 @@ use tokio::sync::watch;
 
 use super::source::ImportSource;
 use super::{Args, SourceGone, firing, import, tsdb};
-use crate::alerting::ruler::awaited_history::ImportProgress;
 use crate::cli::server::{OwnNode, Refusal, RequestEvent, RetryingClient, ServerArgs};
 use crate::cli::units;
-use crate::env::{Clock, SystemClock};
-use crate::ingest::import::Registration;
-use crate::memory::{Memory, Shortage};
-use crate::model::TimeRange;
-use crate::model::cold::ColdSort;
-use crate::model::time::HOUR_MS;
-use crate::problems::kinds::IMPORT_INCOMPLETE;
-use crate::problems::{Problem, Register};
+use metrolith_alerting::ruler::awaited_history::ImportProgress;
+use metrolith_env::memory::{Memory, Shortage};
+use metrolith_env::problems::kinds::IMPORT_INCOMPLETE;
+use metrolith_env::problems::{Problem, Register};
+use metrolith_env::{Clock, SystemClock};
+use metrolith_ingest::import::Registration;
+use metrolith_model::TimeRange;
+use metrolith_model::cold::ColdSort;
+use metrolith_model::time::HOUR_MS;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const MEMORY_PAUSE: Duration = Duration::from_secs(30);
@@ -180,7 +180,7 @@ fn log_losses(source: &str, losses: &[String]) {
 mod tests {
     use super::RequestEvent::{Begun, Ended, Failed};
     use super::*;
-    use crate::model::TenantId;
+    use metrolith_model::TenantId;
 
     #[test]
     fn only_a_request_that_hangs_or_keeps_failing_holds_the_import_up() {

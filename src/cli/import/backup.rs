@@ -14,21 +14,21 @@ use tokio::runtime::Runtime;
 
 use super::blocks::{BlockUploader, ImportCounts};
 use super::source::id_of;
-use crate::block::{ExemplarScan, OpenBlock, PieceCache};
 use crate::cli::progress::Progress;
 use crate::cli::server::RetryingClient;
 use crate::cli::table::{change::follow, print};
 use crate::cli::units;
-use crate::compact::times_of;
-use crate::env::work::WaitFor;
-use crate::error::{HasKind, Kind};
-use crate::ingest::import::{Registration, RegistrationReply};
-use crate::model::cold::{ColdSort, Tree};
-use crate::model::time::DAY_MS;
-use crate::model::{Columns, TenantId, TimeRange};
-use crate::query::storage::rollups::TableBlocks;
-use crate::store::catalog::Block;
-use crate::store::{Bucket, TableSnapshot};
+use metrolith_catalog::store::catalog::Block;
+use metrolith_catalog::store::{Bucket, TableSnapshot};
+use metrolith_env::work::WaitFor;
+use metrolith_ingest::compact::times_of;
+use metrolith_ingest::import::{Registration, RegistrationReply};
+use metrolith_model::cold::{ColdSort, Tree};
+use metrolith_model::error::{HasKind, Kind};
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{Columns, TenantId, TimeRange};
+use metrolith_query::storage::rollups::TableBlocks;
+use metrolith_storage::block::{ExemplarScan, OpenBlock, PieceCache};
 
 const PERIOD_MS: i64 = 28 * DAY_MS;
 /// These bound the work that an interruption wastes, and the list of blocks in a request.

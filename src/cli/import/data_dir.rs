@@ -16,10 +16,10 @@ use crate::cli::ownership;
 use crate::cli::server::RetryingClient;
 use crate::cli::table::print;
 use crate::cli::units;
-use crate::env::{Rng, SystemRng};
 use crate::node::data_dir::LOCK_FILE;
 use crate::node::survivor::{SavedShard, Survivor};
-use crate::recovery::messages::Settings;
+use metrolith_env::{Rng, SystemRng};
+use metrolith_recovery::messages::Settings;
 
 pub(super) fn import_all(args: &Args, client: &RetryingClient<'_>) -> anyhow::Result<()> {
     let keeps_labels = args.labels.is_empty() && args.replica_labels.is_empty() && args.dropped_labels.is_empty();

@@ -19,13 +19,13 @@ use super::blocks::BlockUploader;
 use super::naming::Naming;
 use super::source::{EachSeries, ImportSource, SourceSummary, Tally, id_of};
 use super::{Args, FileFormat};
-use crate::block::order;
 use crate::cli::units;
-use crate::model::time::LOOKBACK_MS;
-use crate::model::{Columns, Labels, TimeRange};
-use crate::transfer::dump::{self, CsvFormat, Format, Options};
-use crate::transfer::tsdb::Subset;
-use crate::transfer::{Series, decompressed};
+use metrolith_model::time::LOOKBACK_MS;
+use metrolith_model::{Columns, Labels, TimeRange};
+use metrolith_storage::block::order;
+use metrolith_transfer::dump::{self, CsvFormat, Format, Options};
+use metrolith_transfer::tsdb::Subset;
+use metrolith_transfer::{Series, decompressed};
 
 /// The buffer is written once it takes about this much memory.
 const MAX_BUFFER_BYTES: usize = 512 << 20;

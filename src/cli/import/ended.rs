@@ -7,8 +7,8 @@
 
 use super::blocks::BlockUploader;
 use super::source::{ImportSource, SourceSummary, id_of};
-use crate::model::time::LOOKBACK_MS;
-use crate::model::{Columns, TimeRange, stale_nan};
+use metrolith_model::time::LOOKBACK_MS;
+use metrolith_model::{Columns, TimeRange, stale_nan};
 
 struct Ended<'a> {
     source: Box<dyn ImportSource + 'a>,
@@ -62,7 +62,7 @@ impl ImportSource for Ended<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::is_stale;
+    use metrolith_model::is_stale;
 
     #[test]
     fn only_a_current_series_gets_a_stale_marker() {

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use super::source::ImportSource;
-use crate::alerting::ruler::carried_alerts::FiringAlert;
-use crate::memory::Memory;
-use crate::model::{Labels, METRIC_NAME, TimeRange, is_stale};
-use crate::rules::alert::{ALERTS, ALERTS_FOR_STATE, AlertState};
-use crate::transfer::Series;
-use crate::transfer::tsdb::Subset;
+use metrolith_alerting::ruler::carried_alerts::FiringAlert;
+use metrolith_env::memory::Memory;
+use metrolith_model::{Labels, METRIC_NAME, TimeRange, is_stale};
+use metrolith_rules::alert::{ALERTS, ALERTS_FOR_STATE, AlertState};
+use metrolith_transfer::Series;
+use metrolith_transfer::tsdb::Subset;
 
 const STATE_LABEL: &str = "alertstate";
 
@@ -57,7 +57,7 @@ fn firing(newest: &BTreeMap<Labels, (i64, f64)>) -> Vec<FiringAlert> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::stale_nan;
+    use metrolith_model::stale_nan;
 
     #[test]
     fn an_alert_fires_unless_it_is_pending_resolved_or_restarted() {

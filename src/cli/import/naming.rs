@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 
 use super::blocks::ImportCounts;
 use super::source::with_defaults;
-use crate::config::lists::TENANT_LABEL;
-use crate::config::relabel::{NameScheme, Relabel};
-use crate::config::syntax;
-use crate::model::Labels;
-use crate::model::labels::series_hash;
-use crate::relabel::Relabeller;
-use crate::transfer::tsdb::Subset;
-use crate::yaml::read_text;
+use metrolith_config::lists::TENANT_LABEL;
+use metrolith_config::relabel::{NameScheme, Relabel};
+use metrolith_config::syntax;
+use metrolith_config::yaml::read_text;
+use metrolith_ingest::relabel::Relabeller;
+use metrolith_model::Labels;
+use metrolith_model::labels::series_hash;
+use metrolith_transfer::tsdb::Subset;
 
 const MAX_EXAMPLES: usize = 10;
 /// The labels of so many series are kept, to name both sides of a collision. Further ones keep only a hash.

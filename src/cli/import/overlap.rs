@@ -19,11 +19,11 @@ use super::source::ImportSource;
 use crate::cli::columns::printable;
 use crate::cli::query::time::seconds;
 use crate::cli::server::{RetryingClient, without_passwords};
-use crate::model::labels::Quoted;
-use crate::model::time::{DAY_MS, HOUR_MS, format_timestamp};
-use crate::model::{Labels, TimeRange};
-use crate::transfer::Series;
-use crate::transfer::tsdb::Subset;
+use metrolith_model::labels::Quoted;
+use metrolith_model::time::{DAY_MS, HOUR_MS, format_timestamp};
+use metrolith_model::{Labels, TimeRange};
+use metrolith_transfer::Series;
+use metrolith_transfer::tsdb::Subset;
 
 const MAX_PROBES: usize = 32;
 /// Bounds the work for years of history: an overlap lies at its end.

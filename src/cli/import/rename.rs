@@ -33,12 +33,12 @@ use crate::cli::query::time;
 use crate::cli::reader::{Reader, places_of};
 use crate::cli::server::{RetryingClient, ServerArgs, without_passwords};
 use crate::cli::units;
-use crate::env::{Clock, SystemClock, crash};
-use crate::ingest::import::RegistrationReply;
-use crate::ingest::limits::admit::EARLIEST_MS;
-use crate::model::time::{DAY_MS, LOOKBACK_MS};
-use crate::model::{Labels, Matcher, TimeRange, TimeRanges, is_stale};
-use crate::promql::parse_selector;
+use metrolith_env::{Clock, SystemClock, crash};
+use metrolith_ingest::import::RegistrationReply;
+use metrolith_ingest::limits::admit::EARLIEST_MS;
+use metrolith_model::time::{DAY_MS, LOOKBACK_MS};
+use metrolith_model::{Labels, Matcher, TimeRange, TimeRanges, is_stale};
+use metrolith_promql::parse_selector;
 use pass::Findings;
 
 /// Flushes and compactions during a comparison make a rename repeat a part of it.

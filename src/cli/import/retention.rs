@@ -2,11 +2,11 @@
 
 use anyhow::anyhow;
 
-use crate::ingest::import::RegistrationReply;
-use crate::ingest::limits::admit::EARLIEST_MS;
-use crate::model::matcher::all_match;
-use crate::model::{Labels, Matcher, TimeRange};
-use crate::promql::parse_selector;
+use metrolith_ingest::import::RegistrationReply;
+use metrolith_ingest::limits::admit::EARLIEST_MS;
+use metrolith_model::matcher::all_match;
+use metrolith_model::{Labels, Matcher, TimeRange};
+use metrolith_promql::parse_selector;
 
 pub(super) struct Retention {
     accepted: TimeRange,

@@ -17,11 +17,11 @@ use super::blocks::BlockUploader;
 use super::dumps::{CountedFile, scan};
 use super::naming::Naming;
 use super::source::{ImportSource, SourceSummary, Tally, id_of};
-use crate::block::RollupSeries;
-use crate::model::cold::ColdSort;
-use crate::model::labels::series_hash;
-use crate::transfer::decompressed;
-use crate::transfer::rollups::{FILE_SUFFIX, is_rollups, parse_line, read_line};
+use metrolith_model::cold::ColdSort;
+use metrolith_model::labels::series_hash;
+use metrolith_storage::block::RollupSeries;
+use metrolith_transfer::decompressed;
+use metrolith_transfer::rollups::{FILE_SUFFIX, is_rollups, parse_line, read_line};
 
 /// Four weeks of a native histogram take about 30 MiB.
 const MAX_LINE_BYTES: u64 = 1 << 30;

@@ -9,10 +9,10 @@ use std::ops::ControlFlow;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::blocks::BlockUploader;
-use crate::model::cold::CollectTree;
-use crate::model::{Labels, TimeRange};
-use crate::transfer::Series;
-use crate::transfer::tsdb::Subset;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::{Labels, TimeRange};
+use metrolith_transfer::Series;
+use metrolith_transfer::tsdb::Subset;
 
 pub(super) type EachSeries<'a> = dyn FnMut(Series) -> ControlFlow<()> + 'a;
 

@@ -16,22 +16,22 @@ use super::Args;
 use super::blocks::BlockUploader;
 use super::naming::Naming;
 use super::source::{EachSeries, ImportSource, SourceSummary, Tally, id_of};
-use crate::block::RollupSeries;
 use crate::cli::bucket::BucketTables;
 use crate::cli::export::METADATA_FILE;
 use crate::cli::reader::Reader;
-use crate::env::work::WaitFor;
-use crate::ingest::import::{MetadataByFamily, NewNames};
-use crate::model::time::DAY_MS;
-use crate::model::{Labels, METRIC_NAME, Matcher, TimeRange};
-use crate::query::Resolution;
-use crate::query::evaluation::offline::TableSource;
-use crate::query::lookups::export::scan::WholeSeries;
-use crate::store::catalog::TableSnapshot;
-use crate::store::layout::{self, HOURLY, RAW, date_of};
-use crate::transfer::Series;
-use crate::transfer::tsdb::Subset;
-use crate::yaml::read_text;
+use metrolith_catalog::store::catalog::TableSnapshot;
+use metrolith_catalog::store::layout::{self, HOURLY, RAW, date_of};
+use metrolith_config::yaml::read_text;
+use metrolith_env::work::WaitFor;
+use metrolith_ingest::import::{MetadataByFamily, NewNames};
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{Labels, METRIC_NAME, Matcher, TimeRange};
+use metrolith_query::Resolution;
+use metrolith_query::evaluation::offline::TableSource;
+use metrolith_query::lookups::export::scan::WholeSeries;
+use metrolith_storage::block::RollupSeries;
+use metrolith_transfer::Series;
+use metrolith_transfer::tsdb::Subset;
 
 struct Table<'a> {
     name: String,

@@ -28,16 +28,15 @@ use super::blocks::BlockUploader;
 use super::naming::Naming;
 use super::source::{EachSeries, ImportSource, SourceSummary, id_of};
 use crate::cli::columns::printable;
-use crate::env::work::WaitFor;
-use crate::model::cold::{ColdSort, CollectTree};
-use crate::model::{Labels, TimeRange};
-use crate::store::Bucket;
-use crate::transfer;
-use crate::transfer::rollups::FILE_SUFFIX;
-use crate::transfer::tsdb::{
+use head::HeadSource;
+use metrolith_catalog::store::Bucket;
+use metrolith_env::work::WaitFor;
+use metrolith_model::cold::{ColdSort, CollectTree};
+use metrolith_model::{Labels, TimeRange};
+use metrolith_transfer::rollups::FILE_SUFFIX;
+use metrolith_transfer::tsdb::{
     BlockMeta, Candidate, Damage, HeadFiles, Selected, Selection, Subset, TsdbBlock, is_block_name, is_in_order,
 };
-use head::HeadSource;
 use replicas::GapSource;
 
 const META: &str = "meta.json";
@@ -280,7 +279,7 @@ impl BlockSource<'_> {
         Ok((self.open_in(&dir, &Subset::default())?, download))
     }
 
-    fn open_in(&self, dir: &Path, subset: &Subset<'_>) -> Result<TsdbBlock, transfer::Error> {
+    fn open_in(&self, dir: &Path, subset: &Subset<'_>) -> Result<TsdbBlock, metrolith_transfer::Error> {
         self.naming.within(subset, |subset| TsdbBlock::open_subset(dir, &self.labels, &self.naming.defaults, subset))
     }
 
@@ -316,7 +315,7 @@ fn copy_series(
     name: &str,
     ranges: &[TimeRange],
     series_count: usize,
-    read: &impl Fn(TimeRange, &mut EachSeries<'_>) -> Result<Damage, transfer::Error>,
+    read: &impl Fn(TimeRange, &mut EachSeries<'_>) -> Result<Damage, metrolith_transfer::Error>,
     uploader: &mut BlockUploader<'_>,
     report: &mut dyn FnMut(f64),
 ) -> anyhow::Result<()> {

@@ -10,7 +10,7 @@ use reqwest::Method;
 use serde::Deserialize;
 
 use crate::cli::server::RetryingClient;
-use crate::ingest::import::{ImportedBlock, UncountedSamples};
+use metrolith_ingest::import::{ImportedBlock, UncountedSamples};
 
 #[derive(Deserialize)]
 struct Reply {

@@ -22,9 +22,9 @@ use url::Url;
 
 use super::ack_log::{Ack, AckLog};
 use super::stats::LoadStats;
-use crate::env::{Backoff, Clock};
-use crate::ingest::decode::WriteProtocol;
-use crate::ingest::synthetic::{RequestEncoder, Workload};
+use metrolith_env::{Backoff, Clock};
+use metrolith_ingest::decode::WriteProtocol;
+use metrolith_ingest::synthetic::{RequestEncoder, Workload};
 
 /// State shared by all workers.
 pub(super) struct LoadRun {

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use clap::Parser;
 
 use super::*;
-use crate::ingest::decode::{DecodeLimits, Decoder};
-use crate::model::TenantId;
+use metrolith_ingest::decode::{DecodeLimits, Decoder};
+use metrolith_model::TenantId;
 
 #[derive(Parser)]
 struct Cli {
@@ -64,7 +64,7 @@ async fn query(State(server): State<Arc<MockReceiver>>, body: String) -> String 
         }
     }
     let series = found.into_iter().map(|(labels, values)| {
-        let labels = crate::model::Labels::from_canonical(&labels).unwrap();
+        let labels = metrolith_model::Labels::from_canonical(&labels).unwrap();
         let metric: BTreeMap<_, _> = labels.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect();
         serde_json::json!({"metric": metric, "values": values})
     });

@@ -19,8 +19,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::ack_log::{self, Ack};
 use crate::cli::columns::printable;
-use crate::ingest::synthetic::Workload;
-use crate::model::Labels;
+use metrolith_ingest::synthetic::Workload;
+use metrolith_model::Labels;
 
 /// Number of targets queried concurrently.
 const QUERY_CONCURRENCY: usize = 4;

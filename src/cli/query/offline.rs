@@ -12,19 +12,19 @@ use super::response::SuccessResponse;
 use super::{Args, PROGRESS_INTERVAL, describe_cost};
 use crate::cli::bucket::BucketTables;
 use crate::cli::progress::Progress;
-use crate::env::work::run_blocking;
-use crate::env::{Clock, SystemClock};
-use crate::promql::annotations::{API_LIMIT, Severity};
-use crate::promql::exec::control::Limits;
-use crate::promql::exec::{Engine, EngineOptions, Times};
-use crate::promql::value_type::ValueType;
-use crate::promql::{ParseOptions, parse};
-use crate::query::Resolution;
-use crate::query::evaluation::estimated::{self, Precision};
-use crate::query::evaluation::offline::TableQuery;
-use crate::query::evaluation::resolution::align_to_hours;
-use crate::query::json::query_data;
-use crate::store::FetchStats;
+use metrolith_catalog::store::FetchStats;
+use metrolith_env::work::run_blocking;
+use metrolith_env::{Clock, SystemClock};
+use metrolith_promql::annotations::{API_LIMIT, Severity};
+use metrolith_promql::exec::control::Limits;
+use metrolith_promql::exec::{Engine, EngineOptions, Times};
+use metrolith_promql::value_type::ValueType;
+use metrolith_promql::{ParseOptions, parse};
+use metrolith_query::Resolution;
+use metrolith_query::evaluation::estimated::{self, Precision};
+use metrolith_query::evaluation::offline::TableQuery;
+use metrolith_query::evaluation::resolution::align_to_hours;
+use metrolith_query::json::query_data;
 
 /// Returns the response that a node would give, with statistics.
 pub(super) async fn run(args: &Args, url: &str, mut times: Times) -> anyhow::Result<SuccessResponse> {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, anyhow};
 
-use crate::model::time::parse_duration_ms;
+use metrolith_model::time::parse_duration_ms;
 
 /// Approximate maximum number of steps in a range query without `--step`.
 const MAX_DEFAULT_STEPS: i64 = 120;

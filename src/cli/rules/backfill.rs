@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* the job runs on the node that received the request, and continues if this command exits.
 //!
-//! *Not here:* the job itself (`crate::alerting::ruler::backfill`).
+//! *Not here:* the job itself (`metrolith_alerting::ruler::backfill`).
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::server::{exit_code, run_async};
 use crate::cli::columns::printable;
 use crate::cli::query::time;
 use crate::cli::server::{client, send};
-use crate::env::{Clock, SystemClock};
+use metrolith_env::{Clock, SystemClock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 
 use super::super::columns::printable;
 use super::{CheckArgs, Lint};
-use crate::model::cold::Tree;
-use crate::model::{METRIC_NAME, MatchOp};
-use crate::promql::parser::parse;
-use crate::rules::file::{FileOptions, Rule, RuleFile, read};
-use crate::telemetry::upstream;
-use crate::yaml::read_text;
+use metrolith_config::telemetry::upstream;
+use metrolith_config::yaml::read_text;
+use metrolith_model::cold::Tree;
+use metrolith_model::{METRIC_NAME, MatchOp};
+use metrolith_promql::parser::parse;
+use metrolith_rules::file::{FileOptions, Rule, RuleFile, read};
 
 /// Exit code for lint findings with `--lint-fatal`.
 const LINT_FAILED: u8 = 3;

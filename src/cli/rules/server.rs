@@ -17,12 +17,12 @@ use reqwest::{Method, StatusCode};
 use super::{ServerArgs, SyncArgs};
 use crate::cli::columns::printable;
 use crate::cli::server::{client, send, without_passwords};
-use crate::env::work::WaitFor;
-use crate::model::cold::CollectTree;
-use crate::promql::ParseOptions;
-use crate::rules::file::{FileOptions, GroupSpec, read, read_listing};
-use crate::rules::serialize::SerializedGroup;
-use crate::yaml::{read_text, to_yaml};
+use metrolith_config::yaml::{read_text, to_yaml};
+use metrolith_env::work::WaitFor;
+use metrolith_model::cold::CollectTree;
+use metrolith_promql::ParseOptions;
+use metrolith_rules::file::{FileOptions, GroupSpec, read, read_listing};
+use metrolith_rules::serialize::SerializedGroup;
 
 /// The namespace and name of a group.
 type GroupName = (String, String);

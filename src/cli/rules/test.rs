@@ -7,10 +7,10 @@ use std::process::ExitCode;
 use super::super::columns::printable;
 use super::TestArgs;
 use super::junit::{self, JunitCase, JunitSuite};
-use crate::model::regexp::Search;
-use crate::rules::file::{self, FileOptions, GroupSpec};
-use crate::rules::unit_test::{RunOptions, read, run as run_test};
-use crate::yaml::read_text;
+use metrolith_config::yaml::read_text;
+use metrolith_model::regexp::Search;
+use metrolith_rules::file::{self, FileOptions, GroupSpec};
+use metrolith_rules::unit_test::{RunOptions, read, run as run_test};
 
 /// Runs the tests of all files.
 pub(super) fn run(args: &TestArgs) -> ExitCode {

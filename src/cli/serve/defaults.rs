@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 
 use super::prometheus::Flags;
 use super::swap::{has_prometheus_data, is_swap};
-use crate::config::environment::Variables;
-use crate::config::storage::Adoption;
-use crate::config::{Config, Error};
 use crate::node::{is_data_dir, is_watched};
-use crate::store::layout::OWNER;
+use metrolith_catalog::store::layout::OWNER;
+use metrolith_config::environment::Variables;
+use metrolith_config::storage::Adoption;
+use metrolith_config::{Config, Error};
 
 /// The variables with which an image changes a default.
 const VARIABLES: [(&str, &str); 3] = [

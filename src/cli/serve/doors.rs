@@ -8,7 +8,7 @@
 use std::net::Ipv4Addr;
 
 use super::first_start::FirstStart;
-use crate::config::{Config, Error, LoadedConfig};
+use metrolith_config::{Config, Error, LoadedConfig};
 
 const PUSH: &str = "enable_push_api";
 

@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 use super::prometheus::Flags;
 use super::swap::{cannot_store, is_alone, is_new};
 use crate::cli::ownership::directory_of;
-use crate::config::Config;
-use crate::config::storage::Adoption;
-use crate::env::StateFile;
-use crate::env::disk::DiskSpace;
-use crate::store::layout::OWNER;
+use metrolith_catalog::store::layout::OWNER;
+use metrolith_config::Config;
+use metrolith_config::storage::Adoption;
+use metrolith_env::StateFile;
+use metrolith_env::disk::DiskSpace;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FirstStart {

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches};
 
-use crate::config::features::FEATURES;
-use crate::config::scrape::parse_size;
-use crate::config::{Config, Feature, closest};
-use crate::ignored::Place;
+use metrolith_config::features::FEATURES;
+use metrolith_config::ignored::Place;
+use metrolith_config::scrape::parse_size;
+use metrolith_config::{Config, Feature, closest};
 
 #[derive(Clone, Copy)]
 enum Meaning {
@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn every_counterpart_is_a_setting() {
-        let keys = Vec::from_iter(crate::config::docs::flags().into_iter().map(|(key, ..)| key));
+        let keys = Vec::from_iter(metrolith_config::docs::flags().into_iter().map(|(key, ..)| key));
         for (name, meaning, _) in all() {
             assert!(
                 !matches!(meaning, Setting(key) | Switch(key, _) if !keys.iter().any(|known| known == key)),

@@ -20,19 +20,19 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
-use crate::alerting::ruler::awaited_history::ImportProgress;
 use crate::cli::import::automatic::AutomaticImport;
 use crate::cli::server::OwnNode;
 use crate::cli::units;
-use crate::config::{Config, LiveConfig};
-use crate::env::disk::DiskSpace;
-use crate::env::{Clock, StateFile, SystemClock};
-use crate::model::TenantId;
 use crate::node::survivor::Survivor;
 use crate::node::{OwnImport, is_data_dir};
-use crate::problems::Problem;
-use crate::problems::kinds::{IMPORT_FAILED, IMPORT_INCOMPLETE};
-use crate::transfer::tsdb::is_block_name;
+use metrolith_alerting::ruler::awaited_history::ImportProgress;
+use metrolith_config::{Config, LiveConfig};
+use metrolith_env::disk::DiskSpace;
+use metrolith_env::problems::Problem;
+use metrolith_env::problems::kinds::{IMPORT_FAILED, IMPORT_INCOMPLETE};
+use metrolith_env::{Clock, StateFile, SystemClock};
+use metrolith_model::TenantId;
+use metrolith_transfer::tsdb::is_block_name;
 
 const RECORD: &str = "prometheus-import.json";
 /// Compaction rewrites the imported blocks, whose files then stay for `store.gc_age`.

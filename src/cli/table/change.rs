@@ -16,8 +16,8 @@ use crate::cli::columns::printable;
 use crate::cli::progress::Progress;
 use crate::cli::server::{RetryingClient, ServerArgs};
 use crate::cli::{chain, units};
-use crate::model::TenantId;
-use crate::recovery::undo::Effect;
+use metrolith_model::TenantId;
+use metrolith_recovery::undo::Effect;
 
 const NOTHING_CAME_BACK: &str = "nothing came back: the samples are there already, another delete covers them, \
     or none were kept. See `metrolith table history`. If a backfill has replaced them, add --overwrite\n";

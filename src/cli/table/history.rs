@@ -8,9 +8,9 @@ use serde::Serialize;
 use super::{BucketArgs, BucketTables, TableFormat};
 use crate::cli::columns::aligned;
 use crate::cli::units;
-use crate::model::cold::CollectTree;
-use crate::store::catalog::history::{self, PastCommit, UNDONE_DELETE};
-use crate::store::catalog::tables::newest_version;
+use metrolith_catalog::store::catalog::history::{self, PastCommit, UNDONE_DELETE};
+use metrolith_catalog::store::catalog::tables::newest_version;
+use metrolith_model::cold::CollectTree;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {

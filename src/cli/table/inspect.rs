@@ -14,13 +14,13 @@ use futures::future::try_join_all;
 use serde::Serialize;
 
 use super::{BucketTables, InspectArgs, TableFormat, open_as_stored};
-use crate::block::{self, FileKind, FileRef, FileSizes, SeriesRow, StoredFile};
 use crate::cli::bucket::similar_names;
 use crate::cli::columns::{aligned, printable};
 use crate::cli::units;
-use crate::model::cold::ColdSort;
-use crate::model::{TenantId, TimeRange};
-use crate::store::catalog::Block;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_model::cold::ColdSort;
+use metrolith_model::{TenantId, TimeRange};
+use metrolith_storage::block::{self, FileKind, FileRef, FileSizes, SeriesRow, StoredFile};
 
 /// Number of metrics listed in table output.
 const METRICS_SHOWN: usize = 10;
@@ -218,8 +218,11 @@ impl BlockReport {
 impl FileReport {
     fn of(file: &StoredFile, sizes: FileSizes) -> Self {
         let footer_bytes = sizes.footer_bytes();
-        let column =
-            |c: crate::block::ColumnSize| ColumnReport { name: c.name, bytes: c.bytes, encoded_bytes: c.encoded_bytes };
+        let column = |c: metrolith_storage::block::ColumnSize| ColumnReport {
+            name: c.name,
+            bytes: c.bytes,
+            encoded_bytes: c.encoded_bytes,
+        };
         Self {
             kind: file.kind.as_str(),
             key: file.path.to_string(),

@@ -8,12 +8,12 @@ use futures::{StreamExt, stream};
 use serde::Serialize;
 
 use super::{BucketTables, LsArgs, TableFormat, UnreadableTables};
-use crate::block::FileKind;
 use crate::cli::columns::aligned;
 use crate::cli::units;
-use crate::store::TableSnapshot;
-use crate::store::catalog::Block;
-use crate::store::layout::{HOURLY, TableDir, kind_name};
+use metrolith_catalog::store::TableSnapshot;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_catalog::store::layout::{HOURLY, TableDir, kind_name};
+use metrolith_storage::block::FileKind;
 
 /// Number of tables read concurrently.
 const TABLES_IN_FLIGHT: usize = 8;

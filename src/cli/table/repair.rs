@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use super::{BucketTables, RepairArgs, TableFormat};
 use crate::cli::columns::printable;
-use crate::store::catalog::foreign::{self, ForeignChanges};
-use crate::store::layout::TableDir;
+use metrolith_catalog::store::catalog::foreign::{self, ForeignChanges};
+use metrolith_catalog::store::layout::TableDir;
 
 /// A table that another tool has written to.
 #[derive(Debug, Serialize)]

@@ -13,10 +13,10 @@ use object_store::path::Path;
 use serde_json::{Value, json};
 
 use super::{BucketTables, DEFAULT_BUCKET};
-use crate::block::StoredName;
-use crate::compact::repeats::{Pair, rivals};
-use crate::store::catalog::{Block, Delete, TableSnapshot};
-use crate::store::layout;
+use metrolith_catalog::store::catalog::{Block, Delete, TableSnapshot};
+use metrolith_catalog::store::layout;
+use metrolith_ingest::compact::repeats::{Pair, rivals};
+use metrolith_storage::block::StoredName;
 
 /// `@NAME@` stands for a value.
 const VIEWS: &str = include_str!("views.sql");

@@ -9,13 +9,13 @@ use serde::Serialize;
 
 use super::ls::render;
 use super::{BucketTables, StatsArgs, UnreadableTables, open_as_stored};
-use crate::block::{self, SeriesRow, SeriesUsage};
 use crate::cli::progress::Progress;
 use crate::cli::units;
-use crate::model::cold::ColdSort;
-use crate::model::{METRIC_NAME, TimeRange};
-use crate::store::TableSnapshot;
-use crate::store::catalog::Block;
+use metrolith_catalog::store::TableSnapshot;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_model::cold::ColdSort;
+use metrolith_model::{METRIC_NAME, TimeRange};
+use metrolith_storage::block::{self, SeriesRow, SeriesUsage};
 
 const BLOCKS_IN_FLIGHT: usize = 8;
 

@@ -6,14 +6,14 @@ use clap::Parser;
 use serde_json::Value;
 
 use super::*;
-use crate::block::{BlockWriter, Scratch, SeriesInput, Version, WriterOptions, order, schema};
-use crate::model::labels::series_hash;
-use crate::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
-use crate::store::catalog::actions::{TableSchema, commit_lines, table_lines};
-use crate::store::catalog::{AddFile, BlockTags, FileStats, write_version};
-use crate::store::layout::TableDir;
-use crate::store::layout::{DataFile, DirEncoding, HOURLY, RAW, stored_kind_name};
-use crate::store::{self, Bucket};
+use metrolith_catalog::store::catalog::actions::{TableSchema, commit_lines, table_lines};
+use metrolith_catalog::store::catalog::{AddFile, BlockTags, FileStats, write_version};
+use metrolith_catalog::store::layout::TableDir;
+use metrolith_catalog::store::layout::{DataFile, DirEncoding, HOURLY, RAW, stored_kind_name};
+use metrolith_catalog::store::{self, Bucket};
+use metrolith_model::labels::series_hash;
+use metrolith_model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
+use metrolith_storage::block::{BlockWriter, Scratch, SeriesInput, Version, WriterOptions, order, schema};
 
 const START: i64 = 1_780_272_000_000;
 const BLOCK: &str = "1-003-1780272000000-00000001";

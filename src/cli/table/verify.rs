@@ -11,12 +11,12 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use serde_json::json;
 
 use super::{BucketTables, TableFormat, VerifyArgs, open_as_stored};
-use crate::block::{self, ExemplarScan, OpenBlock, Version};
 use crate::cli::columns::printable;
 use crate::cli::progress::Progress;
 use crate::cli::units;
-use crate::model::TimeRange;
-use crate::store::catalog::Block;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_model::TimeRange;
+use metrolith_storage::block::{self, ExemplarScan, OpenBlock, Version};
 
 /// The number of series decoded at a time.
 const SERIES_BATCH_SIZE: u32 = 256;

@@ -150,7 +150,7 @@ mod tests {
         let text = String::from_utf8(sink.0.lock().unwrap().clone()).unwrap();
         let (time, rest) = text.split_once(" level=").unwrap();
         assert!(time.starts_with("ts=2") && time.ends_with('Z'), "{time}");
-        let target = "metrolith::telemetry::logfmt::tests";
+        let target = "metrolith::config::telemetry::logfmt::tests";
         let fields = r#"msg="closed a window" tenant="a\"b\nc" bytes=12 empty="" shard=3"#;
         assert_eq!(rest, format!("warn target={target} {fields}\n"));
     }
@@ -164,7 +164,7 @@ mod tests {
         let message = format!(r#""target":"{}""#, module_path!());
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || tracing::warn!("{message}"));
         let line: serde_json::Value = serde_json::from_slice(&sink.0.lock().unwrap()).unwrap();
-        assert_eq!(line["target"], "metrolith::telemetry::logfmt::tests");
+        assert_eq!(line["target"], "metrolith::config::telemetry::logfmt::tests");
         assert_eq!(line["message"], message);
     }
 }

@@ -16,7 +16,7 @@ use prometheus_client::metrics::info::Info;
 use rustix::time::{ClockId, clock_gettime};
 use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 
-use crate::config::{ByteSize, container};
+use crate::{ByteSize, container};
 
 /// Kept, because each new one looks up the time of the boot, which is slow on a large machine.
 static SYSTEM: LazyLock<Option<Mutex<System>>> = LazyLock::new(|| System::new().ok().map(Mutex::new));

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tikv_jemalloc_ctl::{Access, AsName, arenas};
 
 use super::process::resident_bytes;
-use crate::memory::Resident;
+use metrolith_env::memory::Resident;
 
 #[derive(Debug)]
 pub struct ProcessMemory {

@@ -1,6 +1,6 @@
-//! Log targets as users know them: `metrolith::raft`, although `tracing` sees the crate, as in `metrolith_raft::raft`.
+//! Log targets as users know them: `metrolith::raft`, although `tracing` sees the crate `metrolith_raft`.
 //!
-//! *Invariants:* moving a module to another crate changes neither a filter nor a log line.
+//! *Invariants:* a target is the path of its file below `src/`, in filters and in log lines.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,28 +10,20 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// `tests/tidy` compares this list with the workspace.
-const CRATES: [&str; 15] = [
-    "alerting", "api", "catalog", "config", "ingest", "model", "notify", "promql", "query", "raft", "recovery",
-    "scrape", "storage", "transfer", "wire",
-];
-
-/// Repeats each directive that names a module of Metrolith for every crate, since any of them may hold it.
-pub(super) fn for_all_crates(directives: &str) -> String {
+/// Repeats each directive that names a part of Metrolith for the crate of that name.
+pub(super) fn with_crates(directives: &str) -> String {
     let mut all = Vec::new();
     for directive in directives.split(',') {
         all.push(directive.to_owned());
-        if let Some(module) = directive.trim_start().strip_prefix("metrolith:") {
-            all.extend(CRATES.iter().map(|name| format!("metrolith_{name}:{module}")));
-        }
+        all.extend(directive.trim_start().strip_prefix("metrolith::").map(|path| format!("metrolith_{path}")));
     }
     all.join(",")
 }
 
 /// The target to print.
 pub(super) fn public(target: &str) -> Cow<'_, str> {
-    match target.strip_prefix("metrolith_").and_then(|rest| rest.split_once("::")) {
-        Some((_, module)) => format!("metrolith::{module}").into(),
+    match target.strip_prefix("metrolith_") {
+        Some(path) => format!("metrolith::{path}").into(),
         None => target.into(),
     }
 }
@@ -64,13 +56,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directive_finds_its_module_in_any_crate() {
-        let directives = "info,metrolith::raft=debug,metrolith::raft::log=off,metrolith::meta=warn,metrolith::node=off";
-        let subscriber = tracing_subscriber::registry().with(EnvFilter::new(for_all_crates(directives)));
+    fn a_directive_finds_its_crate_and_module() {
+        let directives =
+            "info,metrolith::raft=debug,metrolith::raft::log=off,metrolith::catalog::meta=warn,metrolith::node=off";
+        let subscriber = tracing_subscriber::registry().with(EnvFilter::new(with_crates(directives)));
         tracing::subscriber::with_default(subscriber, || {
-            assert!(enabled!(target: "metrolith_raft::raft::host", Level::DEBUG));
-            assert!(!enabled!(target: "metrolith_raft::raft::log", Level::ERROR));
-            assert!(!enabled!(target: "metrolith_raft::peers", Level::DEBUG));
+            assert!(enabled!(target: "metrolith_raft::host", Level::DEBUG));
+            assert!(!enabled!(target: "metrolith_raft::log", Level::ERROR));
+            assert!(!enabled!(target: "metrolith_query", Level::DEBUG));
             assert!(!enabled!(target: "metrolith_catalog::meta::client", Level::INFO));
             assert!(enabled!(target: "metrolith_catalog::store", Level::INFO));
             assert!(!enabled!(target: "metrolith::node", Level::ERROR));
@@ -79,7 +72,7 @@ mod tests {
 
     #[test]
     fn only_the_name_of_an_own_crate_is_replaced() {
-        assert_eq!(public("metrolith_catalog::meta::client"), "metrolith::meta::client");
+        assert_eq!(public("metrolith_catalog::meta::client"), "metrolith::catalog::meta::client");
         for target in ["metrolith::audit", "metrolith", "openraft::core"] {
             assert_eq!(public(target), target);
         }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use super::document::{YamlKind, YamlNode, parse_float, parse_whole};
 use super::spaces::find_false_space;
-use crate::model::labels::Quoted;
-use crate::model::time::parse_duration_ms;
+use metrolith_model::labels::Quoted;
+use metrolith_model::time::parse_duration_ms;
 
 /// Longer values are truncated in error messages.
 const MAX_QUOTED_BYTES: usize = 10;

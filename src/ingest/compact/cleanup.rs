@@ -38,16 +38,16 @@ use super::scheduler::Turn;
 use super::scope::{Scope, hull, times_of};
 use super::series_expiry::SeriesExpiry;
 use super::{CompactError, Compactor};
-use crate::block::Version;
-use crate::env::crash;
-use crate::error::{Error, Kind};
-use crate::ingest::import::oldest_open_import;
-use crate::meta::editor::MAX_ATTEMPTS;
-use crate::model::time::DAY_MS;
-use crate::model::{BlockName, Labels, TenantId};
-use crate::store::catalog::delete::FINISHED_APP_ID;
-use crate::store::catalog::{Block, BlockTags, Delete, RemoveFile, TableChange, TableSnapshot};
-use crate::store::layout;
+use crate::import::oldest_open_import;
+use metrolith_catalog::meta::editor::MAX_ATTEMPTS;
+use metrolith_catalog::store::catalog::delete::FINISHED_APP_ID;
+use metrolith_catalog::store::catalog::{Block, BlockTags, Delete, RemoveFile, TableChange, TableSnapshot};
+use metrolith_catalog::store::layout;
+use metrolith_env::crash;
+use metrolith_model::error::{Error, Kind};
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{BlockName, Labels, TenantId};
+use metrolith_storage::block::Version;
 
 /// Blocks are rewritten this long after the oldest live delete, so that a burst of deletes rewrites each block once.
 const REWRITE_DELAY_MS: i64 = 15 * 60_000;

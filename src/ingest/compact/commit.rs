@@ -20,14 +20,14 @@ use std::sync::Arc;
 use super::compactor::PlanningView;
 use super::scope::Scope;
 use super::{CompactError, Compactor};
-use crate::env::crash;
-use crate::meta::editor::{MAX_ATTEMPTS, overtaken};
-use crate::meta::upgrade::schema_for;
-use crate::meta::{Command, Commit, LeaseGuard, MetaReply};
-use crate::model::TenantId;
-use crate::store::catalog::{TableChange, TableSnapshot};
-use crate::store::gc::{DECIDED_APP_ID, last_decided_compaction};
-use crate::store::layout;
+use metrolith_catalog::meta::editor::{MAX_ATTEMPTS, overtaken};
+use metrolith_catalog::meta::upgrade::schema_for;
+use metrolith_catalog::meta::{Command, Commit, LeaseGuard, MetaReply};
+use metrolith_catalog::store::catalog::{TableChange, TableSnapshot};
+use metrolith_catalog::store::gc::{DECIDED_APP_ID, last_decided_compaction};
+use metrolith_catalog::store::layout;
+use metrolith_env::crash;
+use metrolith_model::TenantId;
 
 /// The right to change a scope of a table.
 pub(super) struct Claim {

@@ -38,18 +38,18 @@ use super::rollup_plan::MergeSize;
 use super::scheduler::{Pass, Turn};
 use super::series_expiry::SeriesExpiry;
 use super::{CompactError, Metrics};
-use crate::block::{PieceCache, Scratch};
-use crate::config::LiveConfig;
-use crate::env::{Clock, work};
-use crate::error::{HasKind, Kind};
-use crate::ingest::delete::Deleter;
-use crate::meta::editor::TableView;
-use crate::meta::{self, Leases, TableEditor, Views, protocol};
-use crate::model::{BlockName, NodeId, TenantId, TimeRange};
-use crate::store::CachedStore;
-use crate::store::InArchiveTier;
-use crate::store::catalog::{Block, BlockTags, TableSnapshot};
-use crate::store::layout;
+use crate::delete::Deleter;
+use metrolith_catalog::meta::editor::TableView;
+use metrolith_catalog::meta::{self, Leases, TableEditor, Views, protocol};
+use metrolith_catalog::store::CachedStore;
+use metrolith_catalog::store::InArchiveTier;
+use metrolith_catalog::store::catalog::{Block, BlockTags, TableSnapshot};
+use metrolith_catalog::store::layout;
+use metrolith_config::LiveConfig;
+use metrolith_env::{Clock, work};
+use metrolith_model::error::{HasKind, Kind};
+use metrolith_model::{BlockName, NodeId, TenantId, TimeRange};
+use metrolith_storage::block::{PieceCache, Scratch};
 
 /// For how long a pass starts jobs that can wait. The next pass waits for them.
 const CATCH_UP_TIME: Duration = Duration::from_secs(60);
@@ -227,7 +227,7 @@ impl Compactor {
             return state.tables.keys().cloned().collect();
         }
         let (mut nodes, pass) = (self.meta.reachable_nodes().await, self.passes.fetch_add(1, Ordering::Relaxed));
-        nodes.retain(|id| state.nodes.get(id).is_some_and(|node| node.plays(crate::config::Role::Compact)));
+        nodes.retain(|id| state.nodes.get(id).is_some_and(|node| node.plays(metrolith_config::Role::Compact)));
         let shares = (FULL_CHECK_INTERVAL.as_secs() / self.options.interval.as_secs().max(1)).max(1);
         // Reassign the tables every `FULL_CHECK_INTERVAL`, in case compaction is disabled on some node.
         let round = (self.clock.now_ms().unsigned_abs() / FULL_CHECK_INTERVAL.as_millis() as u64) << 32;

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use super::scope::hull;
 use super::{CompactError, Compactor};
-use crate::block::{self, HourSelection, OpenBlock, SeriesRow};
-use crate::env::{Clock, work};
-use crate::model::hours::{Aggregates, whole_hours};
-use crate::model::matcher::all_match;
-use crate::model::{Columns, SampleSelection, TimeRange};
-use crate::store::catalog::{Block, Delete};
+use metrolith_catalog::store::catalog::{Block, Delete};
+use metrolith_env::{Clock, work};
+use metrolith_model::hours::{Aggregates, whole_hours};
+use metrolith_model::matcher::all_match;
+use metrolith_model::{Columns, SampleSelection, TimeRange};
+use metrolith_storage::block::{self, HourSelection, OpenBlock, SeriesRow};
 
 const SERIES_PER_READ: usize = 256;
 

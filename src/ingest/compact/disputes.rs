@@ -20,10 +20,10 @@ use super::parts::ALL_KEYS;
 use super::rollup_plan::RollupUnit;
 use super::scope::{JobLease, Scope};
 use super::{CompactError, Compactor};
-use crate::meta::editor::MAX_ATTEMPTS;
-use crate::model::hours::whole_hours;
-use crate::model::{Columns, TenantId, TimeRange};
-use crate::store::catalog::TableChange;
+use metrolith_catalog::meta::editor::MAX_ATTEMPTS;
+use metrolith_catalog::store::catalog::TableChange;
+use metrolith_model::hours::whole_hours;
+use metrolith_model::{Columns, TenantId, TimeRange};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -4,11 +4,12 @@
 //!
 //! *Not here:* error handling (`compactor`).
 
-use crate::block;
-use crate::error::{HasKind, Kind};
-use crate::model::BlockName;
-use crate::raft::RaftError;
-use crate::{meta, store};
+use metrolith_catalog::meta;
+use metrolith_catalog::store;
+use metrolith_model::BlockName;
+use metrolith_model::error::{HasKind, Kind};
+use metrolith_raft::RaftError;
+use metrolith_storage::block;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CompactError {
@@ -28,7 +29,7 @@ pub enum CompactError {
     Refused(String),
     /// Reading the table, or the request for its lease, failed.
     #[error("{0}")]
-    Meta(crate::error::Error),
+    Meta(metrolith_model::error::Error),
     /// Another job has changed the same blocks, or this node lost the lease.
     #[error("another node is compacting the table")]
     Superseded,

@@ -26,15 +26,15 @@ use super::scheduler::Turn;
 use super::scope::Scope;
 use super::series_expiry::SeriesExpiry;
 use super::{CompactError, Compactor};
-use crate::config::Limits;
-use crate::meta::Command;
-use crate::model::hours::whole_hours;
-use crate::model::time::DAY_MS;
-use crate::model::{NodeId, TenantId, TimeRanges};
-use crate::store::TableSnapshot;
-use crate::store::catalog::history;
-use crate::store::catalog::{Block, BlockTags, TableChange};
-use crate::store::layout::{HOURLY, RAW};
+use metrolith_catalog::meta::Command;
+use metrolith_catalog::store::TableSnapshot;
+use metrolith_catalog::store::catalog::history;
+use metrolith_catalog::store::catalog::{Block, BlockTags, TableChange};
+use metrolith_catalog::store::layout::{HOURLY, RAW};
+use metrolith_config::Limits;
+use metrolith_model::hours::whole_hours;
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{NodeId, TenantId, TimeRanges};
 
 /// Timeout for requesting a tenant's retention from a peer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);

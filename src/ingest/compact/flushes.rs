@@ -17,11 +17,11 @@ use super::job::Stage;
 use super::parts::{ALL_KEYS, Division, Part, crosses, overlap};
 use super::plan::{CompactionJob, PartJob, limit_inputs, period_length};
 use super::{CompactError, Compactor};
-use crate::meta::TenantMap;
-use crate::model::cold::CollectTree;
-use crate::model::time::WINDOW_MS;
-use crate::model::{ShardId, TenantId};
-use crate::store::catalog::Block;
+use metrolith_catalog::meta::TenantMap;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::time::WINDOW_MS;
+use metrolith_model::{ShardId, TenantId};
 
 /// The shards of a node commit their flushes one after another.
 const SETTLE_TIME: Duration = Duration::from_millis(250);

@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures::future::try_join_all;
 
 use super::CompactError;
-use crate::block::{self, ExemplarScan, HourSelection, OpenBlock, PackedHours, PackedSeries, SeriesRow};
-use crate::error::{Error, Kind};
-use crate::model::hours::{Aggregates, Summary};
-use crate::model::{BlockName, Columns, Exemplar, Labels, SampleSelection, ShardKey, TimeRange};
+use metrolith_model::error::{Error, Kind};
+use metrolith_model::hours::{Aggregates, Summary};
+use metrolith_model::{BlockName, Columns, Exemplar, Labels, SampleSelection, ShardKey, TimeRange};
+use metrolith_storage::block::{self, ExemplarScan, HourSelection, OpenBlock, PackedHours, PackedSeries, SeriesRow};
 
 /// Series per batch. Fewer would fetch the same pages again and again; the most are a row group.
 const MIN_BATCH_LEN: usize = 32;

@@ -24,12 +24,12 @@ use super::precedence::IsHeld;
 use super::rollup_plan::{MergeSize, RollupJob, merge_jobs, summary_jobs};
 use super::scope::Scope;
 use super::{CompactError, Compactor};
-use crate::meta::protocol;
-use crate::model::TimeRange;
-use crate::model::cold::CollectTree;
-use crate::model::time::DAY_MS;
-use crate::store::catalog::{Block, BlockTags, TableChange, TableSnapshot};
-use crate::store::layout::RAW;
+use metrolith_catalog::meta::protocol;
+use metrolith_catalog::store::catalog::{Block, BlockTags, TableChange, TableSnapshot};
+use metrolith_catalog::store::layout::RAW;
+use metrolith_model::TimeRange;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::time::DAY_MS;
 
 /// The least memory that a large input takes in a merge.
 const INPUT_BYTES: usize = 1 << 20;

@@ -12,11 +12,11 @@ use super::plan::{Eligibility, jobs, part_jobs};
 use super::rollup_plan::{MergeSize, merge_jobs};
 use super::scope::{JobLease, Scope};
 use super::tests::{compacted_days, flushed_file, table};
-use crate::meta::{ShardMap, TenantMap};
-use crate::model::time::{DAY_MS, WINDOW_MS};
-use crate::model::{BlockName, Epoch, ShardId, TenantId, TimeRange};
-use crate::store::catalog::{AddFile, Block, FileStats};
-use crate::store::layout::{DataFile, HOURLY};
+use metrolith_catalog::meta::{ShardMap, TenantMap};
+use metrolith_catalog::store::catalog::{AddFile, Block, FileStats};
+use metrolith_catalog::store::layout::{DataFile, HOURLY};
+use metrolith_model::time::{DAY_MS, WINDOW_MS};
+use metrolith_model::{BlockName, Epoch, ShardId, TenantId, TimeRange};
 
 const QUARTER: u64 = 1 << 62;
 

@@ -10,8 +10,8 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::plan::{DAY_MS, is_ingested, period_length};
-use crate::model::cold::ColdSort;
-use crate::store::catalog::Block;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_model::cold::ColdSort;
 
 /// Fewer blocks than this cost a query less than their merge would.
 const MIN_INPUTS: usize = 8;

@@ -11,8 +11,8 @@ use std::collections::BinaryHeap;
 
 use super::CompactError;
 use super::input::{InputBlock, InputCursor, MergeScope};
-use crate::block::{BlockReader, PackedSeries, Scratch, SeriesHistograms, order};
-use crate::model::{BlockName, Columns, Exemplar, Histogram, Labels, ResetHint, TimeRange};
+use metrolith_model::{BlockName, Columns, Exemplar, Histogram, Labels, ResetHint, TimeRange};
+use metrolith_storage::block::{BlockReader, PackedSeries, Scratch, SeriesHistograms, order};
 
 /// A block to be merged.
 pub struct MergeInput {

@@ -11,7 +11,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::telemetry::add::{add, add_in};
+use metrolith_config::telemetry::add::{add, add_in};
 
 #[derive(Debug, Clone)]
 pub struct Metrics {

@@ -12,12 +12,14 @@ use std::sync::Arc;
 use super::CompactError;
 use super::input::{InputBlock, MergeScope};
 use super::merge::SeriesMerger;
-use crate::block::{self, BlockWriter, FinishedBlock, Scratch, SeriesHistograms, SeriesInput, WriterOptions};
-use crate::model::{BlockName, TimeRange};
-use crate::store::Bucket;
-use crate::store::CachedStore;
-use crate::store::catalog::{AddFile, Block, BlockTags, FileStats, RemoveFile, TableSnapshot};
-use crate::store::layout::{DataFile, RAW, TableDir, stored_kind_name};
+use metrolith_catalog::store::Bucket;
+use metrolith_catalog::store::CachedStore;
+use metrolith_catalog::store::catalog::{AddFile, Block, BlockTags, FileStats, RemoveFile, TableSnapshot};
+use metrolith_catalog::store::layout::{DataFile, RAW, TableDir, stored_kind_name};
+use metrolith_model::{BlockName, TimeRange};
+use metrolith_storage::block::{
+    self, BlockWriter, FinishedBlock, Scratch, SeriesHistograms, SeriesInput, WriterOptions,
+};
 
 /// The blocks that one commit adds.
 pub(super) struct Output {

@@ -14,9 +14,9 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::model::ShardKey;
-use crate::model::cold::ColdSort;
-use crate::store::catalog::Block;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_model::ShardKey;
+use metrolith_model::cold::ColdSort;
 
 /// A range of the positions of shard keys.
 pub(super) type Keys = RangeInclusive<u64>;

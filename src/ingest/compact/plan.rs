@@ -21,13 +21,13 @@ use std::sync::Arc;
 
 use super::late;
 use super::parts::{Division, Keys, Part, SeriesBounds, crosses};
-use crate::block::Version;
-use crate::model::cold::{ColdSort, CollectTree};
-pub use crate::model::time::DAY_MS;
-use crate::model::time::WINDOW_MS;
-use crate::model::{BlockName, TimeRange};
-use crate::store::catalog::{Block, BlockTags, TableSnapshot};
-pub use crate::store::layout::RAW;
+use metrolith_catalog::store::catalog::{Block, BlockTags, TableSnapshot};
+pub use metrolith_catalog::store::layout::RAW;
+use metrolith_model::cold::{ColdSort, CollectTree};
+pub use metrolith_model::time::DAY_MS;
+use metrolith_model::time::WINDOW_MS;
+use metrolith_model::{BlockName, TimeRange};
+use metrolith_storage::block::Version;
 
 /// Recent data is queried most, so it is compacted every 8 h instead of staying in twelve blocks until midnight.
 pub const EIGHT_HOURS_MS: i64 = DAY_MS / 3;

@@ -21,10 +21,10 @@ use futures::future::BoxFuture;
 
 use super::Compactor;
 use super::plan::{CompactionJob, is_ingested};
-use crate::error::Error;
-use crate::model::{BlockName, TenantId, TimeRanges};
-use crate::store::catalog::{Block, TableSnapshot};
-use crate::store::layout::RAW;
+use metrolith_catalog::store::catalog::{Block, TableSnapshot};
+use metrolith_catalog::store::layout::RAW;
+use metrolith_model::error::Error;
+use metrolith_model::{BlockName, TenantId, TimeRanges};
 
 /// Gives the compactor access to all heads of the cluster.
 pub trait UnflushedTimes: Send + Sync {

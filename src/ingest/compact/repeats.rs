@@ -21,13 +21,13 @@ use super::input::InputBlock;
 use super::parts::{SeriesBounds, overlap};
 use super::plan::{Eligibility, are_siblings, is_ingested, period_length};
 use super::{CompactError, Compactor};
-use crate::block::{PackedSeries, SeriesRow};
-use crate::env::work;
-use crate::model::cold::ColdSort;
-use crate::model::time::{DAY_MS, WINDOW_MS};
-use crate::model::{BlockName, Matcher, TimeRange};
-use crate::store::catalog::{Block, TableSnapshot};
-use crate::store::layout::RAW;
+use metrolith_catalog::store::catalog::{Block, TableSnapshot};
+use metrolith_catalog::store::layout::RAW;
+use metrolith_env::work;
+use metrolith_model::cold::ColdSort;
+use metrolith_model::time::{DAY_MS, WINDOW_MS};
+use metrolith_model::{BlockName, Matcher, TimeRange};
+use metrolith_storage::block::{PackedSeries, SeriesRow};
 
 const SERIES_PER_READ: usize = 256;
 /// Plain SQL readers are promised one copy of each sample within a day, also of a day that keeps getting late ones.

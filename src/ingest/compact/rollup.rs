@@ -25,15 +25,15 @@ use super::merge::{MergedSeries, SeriesMerger, merge_samples};
 use super::output::{Output, OutputSpec};
 use super::rollup_plan::{KEY_SAMPLES_GENERATION, RollupUnit, missing_key_samples};
 use super::{CompactError, Compactor};
-use crate::block::{RollupSeries, SeriesInput, order};
-use crate::env::work;
-use crate::model::histogram::kept_samples;
-use crate::model::hours::{self, Summary};
-use crate::model::labels::series_hash;
-use crate::model::spread::add_spreads;
-use crate::model::{Columns, Labels, TimeRange, TimeRanges};
-use crate::store::catalog::{Block, BlockTags};
-use crate::store::layout::{HOURLY, RAW};
+use metrolith_catalog::store::catalog::{Block, BlockTags};
+use metrolith_catalog::store::layout::{HOURLY, RAW};
+use metrolith_env::work;
+use metrolith_model::histogram::kept_samples;
+use metrolith_model::hours::{self, Summary};
+use metrolith_model::labels::series_hash;
+use metrolith_model::spread::add_spreads;
+use metrolith_model::{Columns, Labels, TimeRange, TimeRanges};
+use metrolith_storage::block::{RollupSeries, SeriesInput, order};
 
 impl Compactor {
     /// Writes new rollups for a unit. It copies the hours from `stored`, the unit's existing rollups, and recomputes

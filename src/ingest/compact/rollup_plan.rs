@@ -15,13 +15,13 @@ use std::sync::Arc;
 use super::parts::{ALL_KEYS, Division, Keys, Part, may_hold};
 use super::plan::{Eligibility, fit_one_block, has_enough_new, period_length, period_start};
 use super::scope::Scope;
-use crate::block::{FileKind, Version};
-use crate::model::cold::CollectTree;
-use crate::model::hours::whole_hours;
-use crate::model::time::DAY_MS;
-use crate::model::{TimeRange, TimeRanges};
-use crate::store::catalog::{Block, TableSnapshot};
-use crate::store::layout::{HOURLY, RAW};
+use metrolith_catalog::store::catalog::{Block, TableSnapshot};
+use metrolith_catalog::store::layout::{HOURLY, RAW};
+use metrolith_model::cold::CollectTree;
+use metrolith_model::hours::whole_hours;
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{TimeRange, TimeRanges};
+use metrolith_storage::block::{FileKind, Version};
 
 /// The periods to which rollups are merged, longest first.
 const MERGED_LENGTHS_MS: [i64; 2] = [28 * DAY_MS, 7 * DAY_MS];

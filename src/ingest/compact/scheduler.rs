@@ -26,11 +26,11 @@ use super::compactor::{CompactionSummary, PlanningView};
 use super::job::{Job, Stage, Work};
 use super::scope::{JobLease, Scope};
 use super::{CompactError, Compactor};
-use crate::env::crash;
-use crate::meta::LeaseGuard;
-use crate::meta::editor::MAX_ATTEMPTS;
-use crate::model::TenantId;
-use crate::store::layout;
+use metrolith_catalog::meta::LeaseGuard;
+use metrolith_catalog::meta::editor::MAX_ATTEMPTS;
+use metrolith_catalog::store::layout;
+use metrolith_env::crash;
+use metrolith_model::TenantId;
 
 /// What the turns of a pass share.
 pub(super) struct Pass {

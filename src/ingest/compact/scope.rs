@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use super::parts::{ALL_KEYS, Keys, keys_of, may_hold};
 use super::plan::{is_ingested, period_length, period_start};
-use crate::model::time::DAY_MS;
-use crate::model::{TenantId, TimeRange};
-use crate::store::catalog::{Block, TableSnapshot};
-use crate::store::layout;
+use metrolith_catalog::store::catalog::{Block, TableSnapshot};
+use metrolith_catalog::store::layout;
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{TenantId, TimeRange};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Scope {

@@ -8,10 +8,10 @@
 
 use super::expiry::{Retention, age_ms};
 use super::plan::period_start;
-use crate::model::TimeRange;
-use crate::model::time::DAY_MS;
-use crate::store::catalog::{Block, TableSnapshot};
-use crate::store::layout::{HOURLY, RAW};
+use metrolith_catalog::store::catalog::{Block, TableSnapshot};
+use metrolith_catalog::store::layout::{HOURLY, RAW};
+use metrolith_model::TimeRange;
+use metrolith_model::time::DAY_MS;
 
 /// The longest period. Blocks never wait for those of the next.
 const MAX_SPAN_MS: i64 = 28 * DAY_MS;
@@ -87,9 +87,9 @@ mod tests {
 
     use super::*;
     use crate::compact::tests::{compacted_days, table};
-    use crate::config::Limits;
-    use crate::config::value::SettingValue;
-    use crate::store::layout::DataFile;
+    use metrolith_catalog::store::layout::DataFile;
+    use metrolith_config::Limits;
+    use metrolith_config::value::SettingValue;
 
     /// A raw block and its rollup, each from day 0 to its last day.
     fn pair([raw_day, rollup_day]: [i64; 2], raw_mark: Option<u64>) -> TableSnapshot {

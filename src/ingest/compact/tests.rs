@@ -12,17 +12,19 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use super::expiry::Retention;
 use super::merge::{MergeInput, MergedSeries, SeriesMerger, merge_samples};
 use super::plan::{Eligibility, MAX_LONG_SAMPLES, jobs};
-use crate::block::{BlockReader, BlockWriter, FileRef, SeriesHistograms, SeriesInput, WriterOptions, order};
-use crate::config::Limits;
-use crate::model::labels::series_hash;
-use crate::model::time::DAY_MS;
-use crate::model::{
+use metrolith_catalog::store::TableSnapshot;
+use metrolith_catalog::store::catalog::actions::{commit_lines, parse_lines};
+use metrolith_catalog::store::catalog::{AddFile, BlockTags, FileStats};
+use metrolith_catalog::store::layout::{DataFile, DirEncoding, TableDir};
+use metrolith_config::Limits;
+use metrolith_model::labels::series_hash;
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{
     BlockName, Columns, Epoch, Exemplar, Histogram, Labels, NodeId, ResetHint, ShardId, TenantId, TimeRange,
 };
-use crate::store::TableSnapshot;
-use crate::store::catalog::actions::{commit_lines, parse_lines};
-use crate::store::catalog::{AddFile, BlockTags, FileStats};
-use crate::store::layout::{DataFile, DirEncoding, TableDir};
+use metrolith_storage::block::{
+    BlockReader, BlockWriter, FileRef, SeriesHistograms, SeriesInput, WriterOptions, order,
+};
 
 pub(super) fn floats(samples: &[(i64, f64)]) -> Columns {
     let mut columns = Columns::default();
@@ -271,7 +273,7 @@ fn ongoing_backfill_is_compacted_only_at_the_input_limit() {
     let history = |sequence: u64, modified_ms: i64| {
         let mut add = flushed_file(0, sequence, modified_ms);
         add.file.block = BlockName::of_history(NodeId(1), sequence, 0);
-        (add.tags.shard, add.tags.samples) = (None, crate::store::catalog::Block::MIN_EAGER_SAMPLES);
+        (add.tags.shard, add.tags.samples) = (None, metrolith_catalog::store::catalog::Block::MIN_EAGER_SAMPLES);
         add
     };
     let eligibility = Eligibility { ended_by_ms: DAY_MS, quiet_since_ms: 100 };

@@ -14,10 +14,10 @@
 
 use super::bits::{push_varint, push_zigzag, take_varint, take_zigzag};
 use super::{Error, quotient};
-use crate::model::Columns;
-use crate::model::decimal::{self, Decimal};
-use crate::model::simd::vectorised;
-use crate::model::unpack::{Sums, unpack};
+use crate::Columns;
+use crate::decimal::{self, Decimal};
+use crate::simd::vectorised;
+use crate::unpack::{Sums, unpack};
 
 /// The number of deltas that share a width.
 const GROUP_LEN: usize = 64;

@@ -21,7 +21,7 @@
 use super::bits::{FreeBits, copy_bits, fits, push_bits, push_dod};
 use super::packed::HEADER_LEN;
 use super::{Chunk, ChunkKind, Error, StartRuns, float_decoder};
-use crate::model::{Columns, prefetch};
+use crate::{Columns, prefetch};
 
 /// The scales available for decimal steps.
 pub(super) const SCALES: [f64; 8] = [1.0, 10.0, 100.0, 1e3, 1e4, 1e5, 1e6, 1e9];

@@ -10,8 +10,8 @@
 use super::Error;
 use super::bits::{BitReader, read_dod, sign_extend};
 use super::float::{SCALES, STEP_BITS, scaled};
-use crate::model::Columns;
-use crate::model::simd::{INTEGER_BIAS, vectorised};
+use crate::Columns;
+use crate::simd::{INTEGER_BIAS, vectorised};
 
 /// Below 2⁵⁰, `scaled` restores the integer that a value was divided from. All steps of a chunk add less than 2⁴⁹.
 const MAX_TRACKED_INTEGER: u64 = 1 << 48;

@@ -26,9 +26,9 @@ use super::bits::{
 };
 use super::packed::HEADER_LEN;
 use super::{Chunk, ChunkKind, Error, StartRuns};
-use crate::model::histogram::runs::HistogramView;
-use crate::model::simd::vectorised;
-use crate::model::{Histogram, ResetHint, Span, TimeRange};
+use crate::histogram::runs::HistogramView;
+use crate::simd::vectorised;
+use crate::{Histogram, ResetHint, Span, TimeRange};
 
 /// Payload flag: the chunk holds gauge histograms.
 const GAUGE: u8 = 1;

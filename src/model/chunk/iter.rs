@@ -10,8 +10,8 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::{Chunk, ChunkKind, Error};
-use crate::model::histogram::runs::HistogramRuns;
-use crate::model::{Columns, ResetHint, TimeRange, prefetch};
+use crate::histogram::runs::HistogramRuns;
+use crate::{Columns, ResetHint, TimeRange, prefetch};
 
 /// Yields the samples within a time range, one chunk (or group of overlapping chunks) at a time.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use super::packed::HEADER_LEN;
 use super::{Chunk, Error, FloatEncoder, StartRuns, columnar};
-use crate::model::Columns;
+use crate::Columns;
 
 /// Returns one chunk with the samples of `chunks`, if that takes less memory. They must hold floats, ascend without
 /// overlap, and lie within one window. `scratch` is a buffer for decoding.

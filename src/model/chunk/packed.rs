@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use super::bits::{push_varint, take_varint};
 use super::{Error, StartRuns, columnar, float_decoder, histogram};
-use crate::model::histogram::reuse;
-use crate::model::histogram::runs::HistogramRuns;
-use crate::model::{Columns, TimeRange, prefetch};
+use crate::histogram::reuse;
+use crate::histogram::runs::HistogramRuns;
+use crate::{Columns, TimeRange, prefetch};
 
 /// The header holds the kind (byte 0), the sample count (2..4), the time from the first to the last sample (4..8) and
 /// the first timestamp (8..16). See `format.md`.

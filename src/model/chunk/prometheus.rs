@@ -11,7 +11,7 @@
 
 use super::bits::{FreeBits, push_bits};
 use crate::codec::zigzag;
-use crate::model::{Histogram, ResetHint, Span};
+use crate::{Histogram, ResetHint, Span};
 
 /// The number of samples at which Prometheus cuts a chunk.
 pub const MAX_SAMPLES: u16 = 120;

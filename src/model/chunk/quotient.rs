@@ -6,7 +6,7 @@
 //!
 //! *Not here:* powers of ten (`model::decimal`), storing the integers (`columnar`).
 
-use crate::model::decimal::{append_dividends, dividend, gcd};
+use crate::decimal::{append_dividends, dividend, gcd};
 
 /// Any single double is some quotient. Above this, the divisor is a coincidence or saves little.
 const MAX_DIVISOR: u64 = 1 << 32;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::join::{in_columns, in_rows, start_runs};
 use super::packed::HEADER_LEN;
 use super::{Chunk, HistogramEncoder, columnar};
-use crate::model::{Columns, ResetHint, is_stale};
+use crate::{Columns, ResetHint, is_stale};
 
 /// Returns chunks that end at multiples of `chunk_ms`, which is below 2³². `None` if a histogram has the hint `Reset`,
 /// which no chunk stores.
@@ -67,7 +67,7 @@ mod tests {
 
     use super::*;
     use crate::chunk::ChunkCursor;
-    use crate::model::{Histogram, TimeRange, stale_nan};
+    use crate::{Histogram, TimeRange, stale_nan};
 
     proptest! {
         #[test]

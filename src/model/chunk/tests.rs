@@ -5,8 +5,8 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::histogram::runs::HistogramRuns;
-use crate::model::{Columns, Histogram, ResetHint, Span, TimeRange, stale_nan};
+use crate::histogram::runs::HistogramRuns;
+use crate::{Columns, Histogram, ResetHint, Span, TimeRange, stale_nan};
 
 fn pack(samples: &[(i64, f64, i64)]) -> Chunk {
     let (mut encoder, mut starts) = (FloatEncoder::default(), StartRuns::default());
@@ -97,7 +97,7 @@ proptest! {
     fn regular_samples_round_trip_with_and_without_vector_instructions(samples in decimal_walk()) {
         let chunk = pack(&samples);
         let expected: Vec<(i64, u64)> = samples.iter().map(|(t, v, _)| (*t, v.to_bits())).collect();
-        for out in [unpack(&chunk), crate::model::simd::plain(|| unpack(&chunk))] {
+        for out in [unpack(&chunk), crate::simd::plain(|| unpack(&chunk))] {
             let found: Vec<(i64, u64)> = out.timestamps.into_iter().zip(out.values.iter().map(|v| v.to_bits())).collect();
             prop_assert_eq!(&found, &expected);
         }
@@ -113,7 +113,7 @@ proptest! {
             columnar::decode(&payload, samples[0].0, samples.len(), &mut out).unwrap();
             out
         };
-        for out in [decode(), crate::model::simd::plain(decode)] {
+        for out in [decode(), crate::simd::plain(decode)] {
             prop_assert_eq!(bits_of(&out), bits_of(&expected));
         }
     }

@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use super::position::Span;
 use super::signature::Function;
 use super::value_type::ValueType;
-use crate::model::Matcher;
+use crate::Matcher;
 
 pub use super::operator::{AggregateOp, BinaryOp};
 

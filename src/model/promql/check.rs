@@ -11,8 +11,8 @@ use super::operator::AggregateOp;
 use super::position::Span;
 use super::signature::FunctionName;
 use super::value_type::ValueType;
-use crate::model::METRIC_NAME;
-use crate::model::labels::Quoted;
+use crate::METRIC_NAME;
+use crate::labels::Quoted;
 
 /// A pending check.
 enum CheckTask {

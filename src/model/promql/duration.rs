@@ -11,7 +11,7 @@ use super::ast::{Ast, DurationOp, Expr, ExprId};
 use super::error::ParseError;
 use super::literal::seconds_to_ms;
 use super::position::LineCol;
-use crate::model::StepGrid;
+use crate::StepGrid;
 
 /// Returns the AST with its duration expressions folded, cloning it only if it has any.
 pub fn folded<'a>(ast: &'a Ast, grid: &StepGrid) -> Result<Cow<'a, Ast>, ParseError> {

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::ast::{Ast, At, Binary, Expr, ExprId, Shift, VectorSelector};
 use super::printer::{PrintItem, duration_op_text};
-use crate::model::number::format_f;
+use crate::number::format_f;
 
 /// Builder for one JSON object.
 struct Object(Vec<PrintItem>);

@@ -9,7 +9,7 @@ use super::error::RawParseError;
 use super::operator::BinaryOp;
 use super::position::Span;
 use super::token::{Keyword, Token, TokenKind};
-use crate::model::labels::Quoted;
+use crate::labels::Quoted;
 
 /// The query text and the scanning state.
 pub(super) struct Lexer<'a> {

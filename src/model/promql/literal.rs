@@ -4,7 +4,7 @@
 //!
 //! *Not here:* where a literal ends (`lexer`).
 
-use crate::model::labels::Quoted;
+use crate::labels::Quoted;
 
 /// Units of durations, largest first, in nanoseconds.
 const UNITS: [(&str, u64); 7] = [

@@ -11,10 +11,10 @@ use smallvec::SmallVec;
 
 use super::ast::{Aggregate, Ast, At, Binary, Cardinality, DurationOp, Expr, ExprId, Shift, Subquery, VectorSelector};
 use super::literal::seconds_to_ms;
-use crate::model::labels::{Quoted, is_legacy_label_name};
-use crate::model::number::{format_f, format_g};
-use crate::model::time::format_duration_ms;
-use crate::model::{METRIC_NAME, MatchOp, Matcher};
+use crate::labels::{Quoted, is_legacy_label_name};
+use crate::number::{format_f, format_g};
+use crate::time::format_duration_ms;
+use crate::{METRIC_NAME, MatchOp, Matcher};
 
 /// A part of a printed expression.
 pub(super) enum PrintItem {

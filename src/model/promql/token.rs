@@ -6,7 +6,7 @@
 
 use super::operator::{AggregateOp, BinaryOp};
 use super::position::Span;
-use crate::model::labels::Quoted;
+use crate::labels::Quoted;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Token {

@@ -9,7 +9,7 @@ use tonic::body::Body;
 use tonic::codegen::{Service, StdError, http};
 use tonic::transport::{self, Channel};
 
-use crate::model::NodeId;
+use metrolith_model::NodeId;
 
 type TransportResult = Result<http::Response<Body>, StdError>;
 
@@ -50,7 +50,7 @@ impl Service<http::Request<Body>> for PeerChannel {
 /// Connects lazily through the network of a simulated machine.
 #[cfg(any(test, feature = "testkit"))]
 pub(super) fn on_machine(
-    machine: &'static dyn crate::env::machine::Machine,
+    machine: &'static dyn metrolith_env::machine::Machine,
     endpoint: &tonic::transport::Endpoint,
     address: String,
 ) -> tonic::transport::Channel {

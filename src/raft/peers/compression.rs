@@ -13,7 +13,7 @@ use snap::raw::{Decoder, Encoder, decompress_len};
 use zstd::bulk::{Compressor, Decompressor};
 
 use super::MESSAGE_BYTES;
-use crate::proto::v1::RequestPayload;
+use metrolith_formats::proto::v1::RequestPayload;
 
 /// Payloads up to this size fit in one packet and are not compressed.
 const COMPRESSION_THRESHOLD: usize = 1024;
@@ -98,7 +98,7 @@ fn compressible_payload(payload: &mut RequestPayload) -> Option<(&mut Bytes, &mu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::v1::{AppendRequest, RaftMessage, StatusRequest};
+    use metrolith_formats::proto::v1::{AppendRequest, RaftMessage, StatusRequest};
 
     fn raft(body: Vec<u8>) -> RequestPayload {
         RequestPayload::Raft(RaftMessage { group: 3, to: 9, body: body.into(), uncompressed_bytes: 0 })

@@ -25,8 +25,8 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tonic::Status;
 
 use super::{Client, compression};
-use crate::env::work::spawn;
-use crate::proto::v1::{ExchangeRequest, ExchangeResponse, RequestPayload, ResponsePayload};
+use metrolith_env::work::spawn;
+use metrolith_formats::proto::v1::{ExchangeRequest, ExchangeResponse, RequestPayload, ResponsePayload};
 
 /// Capacity of the send queue; further callers wait.
 const MAX_QUEUED: usize = 1024;
@@ -188,8 +188,8 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::proto::v1::{AppendReply, AppendRequest, RaftMessage};
     use metrolith_fixtures::golden::golden;
+    use metrolith_formats::proto::v1::{AppendReply, AppendRequest, RaftMessage};
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 

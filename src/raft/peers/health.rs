@@ -11,8 +11,10 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{PeerError, Peers, unexpected_response};
-use crate::model::NodeId;
-use crate::proto::v1::{HealthFinding, HealthReport, HealthRequest, HealthVerdict, RequestPayload, ResponsePayload};
+use metrolith_formats::proto::v1::{
+    HealthFinding, HealthReport, HealthRequest, HealthVerdict, RequestPayload, ResponsePayload,
+};
+use metrolith_model::NodeId;
 
 #[derive(Default)]
 pub struct PublishedHealth {

@@ -14,8 +14,8 @@ use tonic::metadata::MetadataValue;
 
 use super::exchange::{self, Exchange, RequestStream};
 use super::{Client, IdentityInterceptor, PeerChannel, PeerError, PeerRegistry, Peers, client_over, failed};
-use crate::model::NodeId;
-use crate::proto::v1::{ExchangeResponse, RequestPayload};
+use metrolith_formats::proto::v1::{ExchangeResponse, RequestPayload};
+use metrolith_model::NodeId;
 
 /// Metadata that tells a relay to use the control lane.
 const LANE: &str = "metrolith-lane";
@@ -133,7 +133,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::proto::v1::AppendRequest;
+    use metrolith_formats::proto::v1::AppendRequest;
 
     #[tokio::test]
     async fn probes_and_rows_have_separate_connections() {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Peers;
-use crate::model::NodeId;
+use metrolith_model::NodeId;
 
 /// A probe is slow if it takes this much longer than usual, which is below TCP's shortest retransmission timeout.
 const SLOW_PROBE: Duration = Duration::from_millis(100);

@@ -51,17 +51,17 @@ use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Status};
 
 use self::exchange::{Exchange, response_result};
-use crate::env::machine;
-use crate::env::names;
-use crate::error::{HasKind, Kind, root_cause};
-use crate::model::NodeId;
-use crate::proto::v1::peer_client::PeerClient;
-use crate::proto::v1::{
-    AppendReply, AppendRequest, ExchangeResponse, RaftMessage, RequestPayload, ResponsePayload, StatusRequest,
-};
 pub use channel::{PeerChannel, SimulatedHandler};
 pub use compression::{compress_zstd, decompress_request, decompress_zstd};
 pub use lanes::Lane;
+use metrolith_env::machine;
+use metrolith_env::names;
+use metrolith_formats::proto::v1::peer_client::PeerClient;
+use metrolith_formats::proto::v1::{
+    AppendReply, AppendRequest, ExchangeResponse, RaftMessage, RequestPayload, ResponsePayload, StatusRequest,
+};
+use metrolith_model::NodeId;
+use metrolith_model::error::{HasKind, Kind, root_cause};
 pub use probes::{PeerProbe, PeerProbes};
 pub use timing::Timing;
 use tls::Tls;

@@ -13,8 +13,8 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::{FROM, IdentityInterceptor, PeerRegistry, Peers, connect, text_of};
-use crate::model::NodeId;
-use crate::proto::v1::PingRequest;
+use metrolith_formats::proto::v1::PingRequest;
+use metrolith_model::NodeId;
 
 /// Metadata that names the sender's release.
 pub(super) const RELEASE: &str = "metrolith-release";

@@ -22,10 +22,10 @@ use tokio::time::Instant;
 
 use super::exchange::response_result;
 use super::{Lane, Peers, Timing};
-use crate::env::Clock;
-pub use crate::env::durations::PROBE_INTERVAL;
-use crate::model::NodeId;
-use crate::proto::v1::{ExchangeResponse, RequestPayload, StatusRequest};
+use metrolith_env::Clock;
+pub use metrolith_env::durations::PROBE_INTERVAL;
+use metrolith_formats::proto::v1::{ExchangeResponse, RequestPayload, StatusRequest};
+use metrolith_model::NodeId;
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const LATE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -201,9 +201,9 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
-    use crate::env::SystemClock;
     use crate::peers::simulated_grpc as grpc;
-    use crate::proto::v1::ResponsePayload;
+    use metrolith_env::SystemClock;
+    use metrolith_formats::proto::v1::ResponsePayload;
 
     const NODE: NodeId = NodeId(1);
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use super::Peers;
-use crate::error::{Error, Kind};
-use crate::model::NodeId;
-use crate::proto::v1::{RecoveryReply, RecoveryRequest, RequestPayload, ResponsePayload};
+use metrolith_formats::proto::v1::{RecoveryReply, RecoveryRequest, RequestPayload, ResponsePayload};
+use metrolith_model::NodeId;
+use metrolith_model::error::{Error, Kind};
 
 pub trait RecoveryService: Send + Sync {
     fn answer(self: Arc<Self>, request: RecoveryRequest) -> BoxFuture<'static, Result<RecoveryReply, String>>;

@@ -22,10 +22,10 @@ use tonic::transport::Channel;
 use tower::{Service, ServiceExt};
 
 use super::{CLUSTER, Client, Lane, PeerError, PeerRegistry, Peers, TO, connect, open_channel};
-use crate::env::Clock;
-use crate::env::clock::until_next;
-use crate::model::NodeId;
-use crate::proto::v1::PingRequest;
+use metrolith_env::Clock;
+use metrolith_env::clock::until_next;
+use metrolith_formats::proto::v1::PingRequest;
+use metrolith_model::NodeId;
 
 /// Metadata that asks a node to pass the request on to its receiver.
 const RELAY: &str = "metrolith-relay";
@@ -162,7 +162,7 @@ mod tests {
 
     use super::*;
     use crate::peers::{Identity, server};
-    use crate::proto::v1::PingReply;
+    use metrolith_formats::proto::v1::PingReply;
 
     /// A node that answers pings. Returns its address too.
     async fn node(cluster: &str, id: u64) -> (Peers, Option<String>) {

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{PeerError, Peers, unexpected_response};
-use crate::model::NodeId;
-use crate::proto::v1::{
+use metrolith_formats::proto::v1::{
     ArrivalsReply, ArrivalsRequest, NodeReport, NodeReportRequest, RequestPayload, ResponsePayload, SettingsReport,
     SettingsRequest, TenantLoadReply, TenantLoadRequest,
 };
+use metrolith_model::NodeId;
 
 impl Peers {
     /// Fetches the resources of `node` and the groups that it leads.

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use super::{PeerError, Peers, unexpected_response};
-use crate::model::NodeId;
-use crate::proto::v1::{RequestPayload, ResponsePayload};
+use metrolith_formats::proto::v1::{RequestPayload, ResponsePayload};
+use metrolith_model::NodeId;
 
 pub trait ScrapeService: Send + Sync {
     fn answer(self: Arc<Self>, request: Bytes) -> BoxFuture<'static, Result<Bytes, String>>;

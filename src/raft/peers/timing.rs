@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use crate::model::NodeId;
+use metrolith_model::NodeId;
 
 /// How many times the measured duration a deadline allows.
 const MARGIN: u32 = 4;

@@ -26,11 +26,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::config::GrpcTls;
-use crate::env::Clock;
 pub use connection::PeerConnection;
 pub use keys::TlsError;
 use keys::{TlsFiles, TlsKeys};
+use metrolith_config::GrpcTls;
+use metrolith_env::Clock;
 use secret::SecretKeys;
 pub use validity::Validity;
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::{PeerError, Peers, unexpected_response};
-use crate::model::{NodeId, TenantId};
-use crate::proto::v1::{
+use metrolith_formats::proto::v1::{
     ApplyDeletesReply, ApplyDeletesRequest, FlushReply, FlushRequest, QuotaReply, QuotaRequest, RatesReply,
     RatesRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, TenantRate,
 };
+use metrolith_model::{NodeId, TenantId};
 
 impl Peers {
     /// Requests series quota from a node.

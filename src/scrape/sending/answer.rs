@@ -10,8 +10,8 @@ use futures::future::BoxFuture;
 use hyper::header::{CONTENT_TYPE, RETRY_AFTER};
 
 use super::run::Run;
-use crate::config::sending::DestinationConfig;
-use crate::http_client::Response;
+use metrolith_config::sending::DestinationConfig;
+use metrolith_net::http_client::Response;
 
 /// They count the stored floats, histograms and exemplars.
 pub const WRITTEN_HEADERS: [&str; 3] = [

@@ -12,9 +12,9 @@ use tokio::time::{sleep, timeout};
 
 use super::delivery::ENCODED_SAMPLE_BYTES;
 use super::queue::LedQueue;
-use crate::env::LongLock;
-use crate::head::messages::update::Change;
-use crate::head::messages::{Parcel, Queue, Span};
+use metrolith_env::LongLock;
+use metrolith_storage::head::messages::update::Change;
+use metrolith_storage::head::messages::{Parcel, Queue, Span};
 
 const TICK: Duration = Duration::from_secs(5);
 const SPILL_INTERVAL: Duration = Duration::from_secs(1);

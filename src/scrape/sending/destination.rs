@@ -21,15 +21,15 @@ use super::probe::Prober;
 use super::run::Run;
 use super::sender::Budget;
 use super::wire::{Body, Families, samples_body};
-use crate::config::environment::process_variable;
-use crate::config::sending::DestinationConfig;
-use crate::env::work::run_blocking;
-use crate::head::messages::Parcel;
-use crate::http_client::aws::Aws;
-use crate::http_client::{HttpClient, Request, Response};
-use crate::model::Labels;
-use crate::problems::{Problem, Register, kinds};
-use crate::relabel::Relabeller;
+use metrolith_config::environment::process_variable;
+use metrolith_config::sending::DestinationConfig;
+use metrolith_env::problems::{Problem, Register, kinds};
+use metrolith_env::work::run_blocking;
+use metrolith_ingest::relabel::Relabeller;
+use metrolith_model::Labels;
+use metrolith_net::http_client::aws::Aws;
+use metrolith_net::http_client::{HttpClient, Request, Response};
+use metrolith_storage::head::messages::Parcel;
 
 /// Has the id of the sending cluster, which refuses such a request with [`LOOP`].
 pub const CLUSTER_HEADER: &str = "x-metrolith-cluster";

@@ -17,11 +17,11 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::destination::Destination;
 use super::rows::{self, LabelSource, Row, Value};
 use super::run::{Run, samples_in};
-use crate::env::LongLock;
-use crate::head::messages::Parcel;
-use crate::model::Labels;
-use crate::model::labels::LabelIter;
-use crate::query::lookups::external::with_external;
+use metrolith_env::LongLock;
+use metrolith_model::Labels;
+use metrolith_model::labels::LabelIter;
+use metrolith_query::lookups::external::with_external;
+use metrolith_storage::head::messages::Parcel;
 
 /// Outcomes of relabelling are forgotten after this long, and those of ended series with them.
 const MEMORY_MS: i64 = 3_600_000;

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use super::spill::{Spills, with_labels};
-use crate::head::messages::{Queues, Retired};
-use crate::head::{Head, HeadOptions};
-use crate::ingest::shard::machine::{ShardMachine, ShardState, SharedShard};
-use crate::raft::{GroupId, SnapshotWriter, StateMachine};
-use crate::store::{self, Bucket};
+use metrolith_catalog::store::{self, Bucket};
+use metrolith_ingest::shard::machine::{ShardMachine, ShardState, SharedShard};
+use metrolith_raft::{GroupId, SnapshotWriter, StateMachine};
+use metrolith_storage::head::messages::{Queues, Retired};
+use metrolith_storage::head::{Head, HeadOptions};
 
 /// Queues that have their own labels.
 pub struct Handover {

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::queue::Context;
-use crate::alerting::messages::AnnounceLabels;
-use crate::model::{Labels, NodeId};
+use metrolith_alerting::messages::AnnounceLabels;
+use metrolith_model::{Labels, NodeId};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);

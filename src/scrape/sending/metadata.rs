@@ -13,10 +13,10 @@ use super::answer::Outcome;
 use super::destination::Destination;
 use super::queue::Context;
 use super::wire::metadata_body;
-use crate::env::Backoff;
-use crate::model::TenantId;
-use crate::query::reader::Reader;
-use crate::query::{ActiveQuery, Querier, QueryJob, QueryKind};
+use metrolith_env::Backoff;
+use metrolith_model::TenantId;
+use metrolith_query::reader::Reader;
+use metrolith_query::{ActiveQuery, Querier, QueryJob, QueryKind};
 
 /// The pauses grow from this, because the first scrapes bring most of the metadata.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);

@@ -7,8 +7,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::config::sending::DestinationConfig;
-use crate::telemetry::add::add;
+use metrolith_config::sending::DestinationConfig;
+use metrolith_config::telemetry::add::add;
 
 type LabelSet = [(&'static str, String); 3];
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::answer::{Attempt, Outcome};
 use super::run::Run;
-use crate::env::Backoff;
+use metrolith_env::Backoff;
 
 /// How long a request is only repeated. It is shorter than the lag that raises a finding.
 const PATIENCE: Duration = Duration::from_secs(15);

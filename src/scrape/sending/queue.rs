@@ -9,19 +9,19 @@ use bytes::Bytes;
 
 use super::destination::Destination;
 use super::spill::Spills;
-use crate::alerting::replicated::client::Client;
-use crate::config::LiveConfig;
-use crate::config::sending::Sent;
-use crate::env::LongLock;
-use crate::head::messages::update::Change;
-use crate::head::messages::{Queue, Span, Update};
-use crate::ingest::Shards;
-use crate::ingest::shard::ingester::Shard;
-use crate::ingest::shard::outbox::update_entry;
-use crate::meta::{self};
-use crate::model::NodeId;
-use crate::query::Queries;
-use crate::store::Bucket;
+use metrolith_alerting::replicated::client::Client;
+use metrolith_catalog::meta::{self};
+use metrolith_catalog::store::Bucket;
+use metrolith_config::LiveConfig;
+use metrolith_config::sending::Sent;
+use metrolith_env::LongLock;
+use metrolith_ingest::Shards;
+use metrolith_ingest::shard::ingester::Shard;
+use metrolith_ingest::shard::outbox::update_entry;
+use metrolith_model::NodeId;
+use metrolith_query::Queries;
+use metrolith_storage::head::messages::update::Change;
+use metrolith_storage::head::messages::{Queue, Span, Update};
 
 /// What all sending tasks of a node share.
 pub struct Context {

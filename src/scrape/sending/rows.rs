@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::codec::{ByteReader, Malformed};
-use crate::env::LongLock;
-use crate::head::messages::Parcel;
-use crate::ingest::shard::entry::{Section, SeriesRef};
-use crate::ingest::shard::machine::SharedShard;
-use crate::model::{ExemplarRow, HistogramRow, SampleRow};
+use metrolith_env::LongLock;
+use metrolith_ingest::shard::entry::{Section, SeriesRef};
+use metrolith_ingest::shard::machine::SharedShard;
+use metrolith_model::codec::{ByteReader, Malformed};
+use metrolith_model::{ExemplarRow, HistogramRow, SampleRow};
+use metrolith_storage::head::messages::Parcel;
 
 /// Writes wait for the labels of at most so many series.
 const SERIES_PER_LOCK: usize = 128;

@@ -21,8 +21,8 @@ use super::destination::Destination;
 use super::encode::Round;
 use super::probe::Doubt;
 use super::run::{Run, samples_in};
-use crate::env::Backoff;
-use crate::env::rng::random_u64;
+use metrolith_env::Backoff;
+use metrolith_env::rng::random_u64;
 
 const REQUESTS_IN_FLIGHT: usize = 8;
 const MIN_BACKOFF: Duration = Duration::from_millis(10);

@@ -20,13 +20,13 @@ use super::destination::Destination;
 use super::metrics::Metrics;
 use super::queue::{Context, LedQueue};
 use super::{backlog, labels, metadata};
-use crate::env::LongLock;
-use crate::env::clock::until_next;
-use crate::env::work::spawn;
-use crate::meta::drill;
-use crate::model::Labels;
-use crate::problems::{MAINTENANCE_FACTOR, Problem, Source};
-use crate::raft::GroupId;
+use metrolith_catalog::meta::drill;
+use metrolith_env::LongLock;
+use metrolith_env::clock::until_next;
+use metrolith_env::problems::{MAINTENANCE_FACTOR, Problem, Source};
+use metrolith_env::work::spawn;
+use metrolith_model::Labels;
+use metrolith_raft::GroupId;
 
 /// With destinations, and without.
 const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));

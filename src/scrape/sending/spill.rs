@@ -12,13 +12,13 @@ use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::rows;
-use crate::env::work::run_blocking;
-use crate::head::messages::{Parcel, Span, Spill};
-use crate::ingest::shard::machine::SharedShard;
-use crate::meta;
-use crate::proto::compressed::{compress, decode};
-use crate::raft::GroupId;
-use crate::store::{self, Bucket};
+use metrolith_catalog::meta;
+use metrolith_catalog::store::{self, Bucket};
+use metrolith_env::work::run_blocking;
+use metrolith_formats::proto::compressed::{compress, decode};
+use metrolith_ingest::shard::machine::SharedShard;
+use metrolith_raft::GroupId;
+use metrolith_storage::head::messages::{Parcel, Span, Spill};
 
 const OUTBOX: &str = "_metrolith/outbox";
 const COPIES_IN_FLIGHT: usize = 16;

@@ -14,11 +14,11 @@ use prost::encoding::encode_varint;
 
 use super::rows::{Row, Value};
 use super::run::{Run, samples_in};
-use crate::codec::{put_f64, put_str, put_varint};
-use crate::model::labels::LabelIter;
-use crate::model::{METRIC_NAME, MetadataRow};
-use crate::proto::wire::{FIXED64, LEN, VARINT, tag};
-use crate::query::lookups::read::histogram_of;
+use metrolith_formats::proto::wire::{FIXED64, LEN, VARINT, tag};
+use metrolith_model::codec::{put_f64, put_str, put_varint};
+use metrolith_model::labels::LabelIter;
+use metrolith_model::{METRIC_NAME, MetadataRow};
+use metrolith_query::lookups::read::histogram_of;
 
 /// The metadata of a tenant, by metric family.
 pub(super) type Families = HashMap<Arc<str>, MetadataRow>;

@@ -12,7 +12,7 @@ use parquet::file::properties::WriterProperties;
 use super::schema::deletes_schema;
 use super::write::encoding;
 use super::{Error, Result};
-use crate::model::{BlockName, TimeRange};
+use metrolith_model::{BlockName, TimeRange};
 
 /// 0001-01-01, the earliest time that all SQL engines represent. The write path accepts no earlier sample.
 const EARLIEST_MS: i64 = -62_135_596_800_000;

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* retries, quarantine (`store`).
 
-use crate::error::{HasKind, Kind};
+use metrolith_model::error::{HasKind, Kind};
 
 /// A failure to write or read a block.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum Error {
     },
     /// The caller's `AllocationCheck` callback rejected an allocation, for example because of a query's memory limit.
     #[error("{0}")]
-    Refused(#[source] crate::error::Error),
+    Refused(#[source] metrolith_model::error::Error),
 }
 
 impl HasKind for Error {

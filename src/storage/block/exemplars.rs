@@ -15,7 +15,7 @@ use super::read::fetch::{OpenFile, Pages, RowSet};
 use super::schema::{FileKind, file_schema};
 use super::write::encoding::ArrowFile;
 use super::{OpenBlock, Result, SeriesRow, series};
-use crate::model::{Exemplar, Labels, LabelsBuilder, TimeRange};
+use metrolith_model::{Exemplar, Labels, LabelsBuilder, TimeRange};
 
 /// Writes exemplars, each with the id of its series, as one row group.
 pub(super) fn write(file: &mut ArrowFile, block: &str, rows: &[(u32, Exemplar)]) -> parquet::errors::Result<()> {

@@ -22,8 +22,8 @@ use super::samples::{ROW_BYTES, write_created};
 use super::slices::SliceRows;
 use super::write::encoding::File;
 use super::write::varints::PackedLists;
-use crate::model::histogram::runs::{HistogramRuns, Layout, Run};
-use crate::model::{Histogram, ResetHint, Span};
+use metrolith_model::histogram::runs::{HistogramRuns, Layout, Run};
+use metrolith_model::{Histogram, ResetHint, Span};
 
 /// The leaves of the column `histogram`, in the order of the schema: the field, its type, and whether it is a list.
 const LEAVES: [(&str, Type, bool); 14] = [

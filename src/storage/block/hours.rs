@@ -18,11 +18,11 @@ use super::samples::{VALUE, write_decimals};
 use super::schema::{HOUR_COLUMNS, SPREAD_COLUMN};
 use super::slices::SliceRows;
 use super::write::encoding::{self, File, Levels, RowGroup};
-use crate::model::ShardKey;
-use crate::model::TimeRange;
-use crate::model::decimal::{self, Decimal};
-use crate::model::hours::{Summary, higher, lower};
-use crate::model::spread::STEPS;
+use metrolith_model::ShardKey;
+use metrolith_model::TimeRange;
+use metrolith_model::decimal::{self, Decimal};
+use metrolith_model::hours::{Summary, higher, lower};
+use metrolith_model::spread::STEPS;
 
 /// Rows per page, which are decoded together.
 pub(super) const PAGE_ROWS: usize = 32;

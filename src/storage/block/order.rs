@@ -8,7 +8,7 @@
 
 use std::cmp::Ordering;
 
-use crate::model::{Labels, METRIC_NAME};
+use metrolith_model::{Labels, METRIC_NAME};
 
 /// Labels compared before all others, most significant first.
 pub(super) const LEADING: [&str; 6] = [METRIC_NAME, "cluster", "namespace", "job", "pod", "instance"];

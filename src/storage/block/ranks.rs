@@ -14,8 +14,8 @@ use std::ops::Range;
 use hashbrown::HashMap;
 
 use super::order::{BOUND_LABEL, Key, LEADING, bound_of};
-use crate::model::Labels;
-use crate::model::labels::LabelIter;
+use metrolith_model::Labels;
+use metrolith_model::labels::LabelIter;
 
 /// Returns the indexes of `sets` in label order.
 pub fn label_order(sets: &[&Labels]) -> Vec<u32> {

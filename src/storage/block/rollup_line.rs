@@ -11,10 +11,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::RollupSeries;
-use crate::model::hours::{Summary, whole_hours};
-use crate::model::number::format_json;
-use crate::model::spread::{STEPS, Spread};
-use crate::model::{Columns, Histogram, Labels, ResetHint, Span, TimeRange, TimeRanges, is_stale, stale_nan};
+use metrolith_model::hours::{Summary, whole_hours};
+use metrolith_model::number::format_json;
+use metrolith_model::spread::{STEPS, Spread};
+use metrolith_model::{Columns, Histogram, Labels, ResetHint, Span, TimeRange, TimeRanges, is_stale, stale_nan};
 
 const VERSION: u32 = 1;
 

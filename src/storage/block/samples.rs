@@ -13,9 +13,9 @@ use parquet::errors::Result;
 use super::slices::SliceRows;
 use super::write::encoding::{self, File, Levels, RowGroup};
 use super::write::varints::PackedLists;
-use crate::model::ShardKey;
-use crate::model::decimal::{self, Decimal};
-use crate::model::is_stale;
+use metrolith_model::ShardKey;
+use metrolith_model::decimal::{self, Decimal};
+use metrolith_model::is_stale;
 
 /// Parquet's definition level of a null element, in an optional list of optional elements.
 const NULL_ELEMENT: i16 = 2;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use arrow_schema::{DataType, Field, Fields, Schema, TimeUnit};
 use serde_json::{Value, json};
 
-use crate::model::labels::is_legacy_label_name;
+use metrolith_model::labels::is_legacy_label_name;
 
 /// The first version of the layout, as written into a file's key-value metadata under [`VERSION_KEY`].
 pub const VERSION: &str = "1";

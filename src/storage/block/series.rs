@@ -11,7 +11,7 @@ use arrow_array::cast::AsArray;
 use arrow_array::{ArrayRef, Int32Array, Int64Array, StringArray, TimestampMillisecondArray};
 use hashbrown::HashMap;
 
-use crate::model::{Labels, METRIC_NAME};
+use metrolith_model::{Labels, METRIC_NAME};
 
 /// One row of the file.
 #[derive(Debug, Clone)]

@@ -12,8 +12,8 @@ use parquet::errors::Result;
 
 use super::stripes::StripeOrder;
 use super::write::encoding::{self, RowGroup};
-use crate::model::ShardKey;
-use crate::model::TimeRange;
+use metrolith_model::ShardKey;
+use metrolith_model::TimeRange;
 
 /// Start of the slice that holds `t`.
 pub(crate) fn slice_start(t: i64, slice_ms: i64) -> i64 {

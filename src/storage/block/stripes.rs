@@ -8,7 +8,7 @@
 
 use parquet::data_type::ByteArray;
 
-use crate::model::ShardKey;
+use metrolith_model::ShardKey;
 
 /// The default number of shards. A node evaluates adjacent shards, so with any other number it shares at most two
 /// stripes with other nodes. Readers do not depend on this number for their results.

@@ -10,9 +10,9 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use proptest::prelude::*;
 
 use super::*;
-use crate::error::{HasKind, Kind as ErrorKind};
-use crate::model::labels::series_hash;
-use crate::model::{
+use metrolith_model::error::{HasKind, Kind as ErrorKind};
+use metrolith_model::labels::series_hash;
+use metrolith_model::{
     BlockName, Columns, Epoch, Exemplar, Histogram, Labels, MatchOp, Matcher, ResetHint, ShardId, Span, TenantId,
     TimeRange, stale_nan,
 };
@@ -506,7 +506,7 @@ proptest! {
 
 #[test]
 fn hours_that_overlap_earlier_ones_are_corrupt() {
-    use crate::model::hours::{Aggregates, Summary};
+    use metrolith_model::hours::{Aggregates, Summary};
     let (labels, samples) = (Labels::from_pairs([("__name__", "a")]), Columns::default());
     let hour = |n: i64| Summary::of([(START + n * HOUR + 1, 1.0)].into_iter()).unwrap();
     let mut writer = BlockWriter::new(options().for_rollup(24 * HOUR)).unwrap();

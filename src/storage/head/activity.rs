@@ -10,8 +10,8 @@
 
 use super::core::Head;
 use super::retired::RetiredSeries;
-use crate::model::labels::{LabelIter, Labels};
-use crate::model::{SeriesHashes, TenantId};
+use metrolith_model::labels::{LabelIter, Labels};
+use metrolith_model::{SeriesHashes, TenantId};
 use roaring::RoaringBitmap;
 
 /// A series counts as being written for this many minutes after its last sample.

@@ -22,8 +22,8 @@ use super::late::{LateSample, LateSamples, duplicate_verdict};
 use super::ooo::OooValue;
 use super::series::MemSeries;
 use super::window::{HeadWindows, window_of};
-use crate::chunk::HistogramEncoder;
-use crate::model::{ExemplarRow, Histogram, HistogramRow, SampleRow, SeriesId};
+use metrolith_model::chunk::HistogramEncoder;
+use metrolith_model::{ExemplarRow, Histogram, HistogramRow, SampleRow, SeriesId};
 
 /// An open float chunk is full at this many bytes. Sealed ones are repacked, and then take about half the memory.
 pub(super) const MAX_OPEN_BYTES: usize = 176;
@@ -203,7 +203,7 @@ impl Head {
             None
         };
         let tenant: &mut HeadTenant = &mut self.tenants[series.tenant as usize];
-        let exemplar = crate::model::Exemplar { labels: row.labels.clone(), value: row.v, t: row.t };
+        let exemplar = metrolith_model::Exemplar { labels: row.labels.clone(), value: row.v, t: row.t };
         let entry = ExemplarEntry { series: id.0, generation: self.windows.generation(window), adopted_by, exemplar };
         let verdict = tenant.exemplars.push(entry, self.options.exemplars);
         if let (Verdict::Accepted, Some((window, _))) = (verdict, adopted_by) {

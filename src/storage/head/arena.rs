@@ -6,7 +6,7 @@
 //! *Not here:* the contents of a series (`series`).
 
 use super::series::MemSeries;
-use crate::model::prefetch;
+use metrolith_model::prefetch;
 
 const SLOTS_PER_PAGE: usize = 512;
 const IDS_PER_PAGE: usize = 1024;

@@ -23,7 +23,7 @@ use std::sync::LazyLock;
 use foldhash::SharedSeed;
 use foldhash::fast::FoldHasher;
 
-use crate::model::prefetch;
+use metrolith_model::prefetch;
 
 /// The number of records after a match that are tried first. A sender may skip series that have no new sample.
 const GUESSES: usize = 4;

@@ -17,7 +17,7 @@ use roaring::RoaringBitmap;
 use super::core::Head;
 use super::snapshot::{HeadSnapshot, SectionTag, SnapshotSection, push_identity, push_samples};
 use super::symbols::SymbolWriter;
-use crate::model::{SeriesId, TenantId};
+use metrolith_model::{SeriesId, TenantId};
 
 /// Limits how much a reader has to buffer, and how long an append waits for a slice.
 const SERIES_PER_SECTION: usize = 4096;

@@ -7,7 +7,7 @@ use roaring::RoaringBitmap;
 use super::matching::infallible;
 use super::reader::{HeadReader, ITEMS_PER_SLICE, VALUE_WORK};
 use super::reduced::LabelPairs;
-use crate::model::Matcher;
+use metrolith_model::Matcher;
 
 impl HeadReader<'_> {
     /// Returns every label pair of the matching series with its series count. `admit` receives the bytes by which the

@@ -36,7 +36,7 @@ use super::totals::Totals;
 use super::trash::BagId;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, start_of};
-use crate::model::{MetadataRow, SeriesHashes, SeriesId, TenantId};
+use metrolith_model::{MetadataRow, SeriesHashes, SeriesId, TenantId};
 
 /// Limits of a head. They are part of the replicated state: all replicas must be created with the same options, and a
 /// restored head uses those of its snapshot.

@@ -15,8 +15,8 @@ use super::reader::HeadReader;
 use super::series::MemSeries;
 use super::trash::{BagId, BagWriter};
 use super::window::{HeadWindows, window_of};
-use crate::chunk::Chunk;
-use crate::model::{Columns, Matcher, TenantId, TimeRange};
+use metrolith_model::chunk::Chunk;
+use metrolith_model::{Columns, Matcher, TenantId, TimeRange};
 
 impl HeadReader<'_> {
     /// The ids of the series that match all matchers.
@@ -130,8 +130,8 @@ mod tests {
 
     use super::*;
     use crate::head::{HeadOptions, Verdict};
-    use crate::model::Labels;
-    use crate::model::time::WINDOW_MS;
+    use metrolith_model::Labels;
+    use metrolith_model::time::WINDOW_MS;
 
     /// Timestamps are multiples of this, so that 60 of them span three windows.
     const STEP_MS: i64 = WINDOW_MS / 20;
@@ -158,7 +158,7 @@ mod tests {
             for (value, (action, series, from, length)) in steps.into_iter().enumerate() {
                 let (t, value, expected) = (from * STEP_MS, value as f64, &mut expected[series as usize]);
                 match action {
-                    0 => drop(head.close(crate::model::time::window_start(t))),
+                    0 => drop(head.close(metrolith_model::time::window_start(t))),
                     1 | 2 => {
                         let matchers = [Matcher::equal("n", &series.to_string())];
                         let ids = HeadReader::new(&mut &head, &tenant).series_ids(&matchers);

@@ -8,8 +8,8 @@
 use std::sync::Arc;
 
 use super::core::Head;
-use crate::model::TimeRange;
-use crate::model::time::WINDOW_MS;
+use metrolith_model::TimeRange;
+use metrolith_model::time::WINDOW_MS;
 
 /// Enough for the milliseconds of a window. The other bits of a key are the low bits of the series' hash.
 const TIME_BITS: u32 = 24;
@@ -79,8 +79,8 @@ impl Head {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::{Rng, SeededRng};
-    use crate::model::time::DAY_MS;
+    use metrolith_env::{Rng, SeededRng};
+    use metrolith_model::time::DAY_MS;
 
     #[test]
     fn a_series_reaches_its_last_sample_and_hardly_further() {

@@ -11,13 +11,13 @@ use hashbrown::HashMap;
 
 use super::append::Verdict;
 use super::window::window_of;
-use crate::model::{Exemplar, Labels};
+use metrolith_model::{Exemplar, Labels};
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct SeriesExemplars {
     /// Labels of the series.
     pub labels: Labels,
-    /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
+    /// [`series_hash`](metrolith_model::labels::series_hash) of tenant and labels.
     pub hash: u64,
     /// Sorted by timestamp.
     pub exemplars: Vec<Exemplar>,

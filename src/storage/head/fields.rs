@@ -1,7 +1,7 @@
 //! Reads the fields of a snapshot's sections.
 
-use crate::chunk;
-use crate::chunk::bits::take_varint;
+use metrolith_model::chunk;
+use metrolith_model::chunk::bits::take_varint;
 
 /// An error inside a section, before the section index is attached.
 pub(super) enum SectionError {

@@ -18,9 +18,9 @@ use super::exemplars::{ExemplarEntry, SeriesExemplars};
 use super::reader::{HeadReader, SERIES_WORK, SharedHead};
 use super::series::{HeadChunk, MemSeries};
 use super::window::window_of;
-use crate::chunk::{Chunk, ChunkCursor, Error};
-use crate::model::histogram::runs::HistogramRuns;
-use crate::model::{Columns, Labels, TenantId, TimeRange};
+use metrolith_model::chunk::{Chunk, ChunkCursor, Error};
+use metrolith_model::histogram::runs::HistogramRuns;
+use metrolith_model::{Columns, Labels, TenantId, TimeRange};
 
 /// The contents of one generation of a window. Owns its memory, so it can be read outside the lock.
 #[derive(Debug, Clone)]
@@ -46,7 +46,7 @@ pub struct TenantWindow {
 #[derive(Debug, Clone)]
 pub struct WindowSeries {
     pub labels: Labels,
-    /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
+    /// [`series_hash`](metrolith_model::labels::series_hash) of tenant and labels.
     pub hash: u64,
     pub(super) chunks: SmallVec<[Chunk; 2]>,
 }

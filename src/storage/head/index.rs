@@ -14,7 +14,7 @@ use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::postings::{Postings, push_id};
-use crate::model::labels::{LabelIter, push_canonical};
+use metrolith_model::labels::{LabelIter, push_canonical};
 
 /// A label name and the pairs that have it.
 #[derive(Debug)]

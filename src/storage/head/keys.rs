@@ -3,8 +3,8 @@
 //! *Not here:* the split (`meta::split`).
 
 use super::core::{Head, HeadTenant};
-use crate::model::labels::series_hash;
-use crate::model::{ShardKey, TenantId};
+use metrolith_model::labels::series_hash;
+use metrolith_model::{ShardKey, TenantId};
 
 impl Head {
     /// One for each series.

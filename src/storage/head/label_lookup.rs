@@ -19,7 +19,7 @@ use super::index::InternedName;
 use super::matching::infallible;
 use super::postings::Postings;
 use super::reader::{HeadReader, ITEMS_PER_SLICE, SERIES_WORK};
-use crate::model::{Matcher, TimeRange};
+use metrolith_model::{Matcher, TimeRange};
 
 /// A name is probed with this many of its pairs.
 const PROBED_PAIRS: usize = 4;
@@ -232,9 +232,9 @@ mod tests {
 
     use super::*;
     use crate::head::HeadOptions;
-    use crate::model::labels::series_hash;
-    use crate::model::time::WINDOW_MS;
-    use crate::model::{Labels, TenantId};
+    use metrolith_model::labels::series_hash;
+    use metrolith_model::time::WINDOW_MS;
+    use metrolith_model::{Labels, TenantId};
 
     const STEP: i64 = WINDOW_MS / 8;
 

@@ -20,8 +20,8 @@ use super::core::Head;
 use super::ooo::{OooBuffer, OooSample, OooValue};
 use super::series::MemSeries;
 use super::window::{HeadWindows, window_of};
-use crate::chunk::HistogramEncoder;
-use crate::model::{Columns, SeriesId, TimeRange};
+use metrolith_model::chunk::HistogramEncoder;
+use metrolith_model::{Columns, SeriesId, TimeRange};
 
 /// Samples that are deferred to the end of their entry.
 #[derive(Debug, Default)]

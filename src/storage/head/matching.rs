@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use super::index::InvertedIndex;
 use super::postings::Postings;
 use super::reader::{HeadReader, HeadToken, SLICE_WORK, VALUE_WORK};
-use crate::model::{METRIC_NAME, MatchOp, Matcher};
+use metrolith_model::{METRIC_NAME, MatchOp, Matcher};
 
 /// Scanning the candidate series is faster than scanning a label's values if there are fewer than this many candidates
 /// per value.
@@ -265,9 +265,9 @@ impl<'a> LiteralPostings<'a> {
 mod tests {
     use super::*;
     use crate::head::{Head, HeadOptions};
-    use crate::model::labels::series_hash;
-    use crate::model::time::WINDOW_MS;
-    use crate::model::{Labels, TenantId, work_limit};
+    use metrolith_model::labels::series_hash;
+    use metrolith_model::time::WINDOW_MS;
+    use metrolith_model::{Labels, TenantId, work_limit};
 
     fn add(head: &mut Head, tenant: &TenantId, pods: std::ops::Range<u32>, t: i64) {
         for pod in pods {

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use super::core::{Head, TenantIdx};
 use super::matching::infallible;
 use super::reader::{HeadReader, ITEMS_PER_SLICE};
-use crate::model::time::HOUR_MS;
-use crate::model::{MetadataRow, TenantId};
+use metrolith_model::time::HOUR_MS;
+use metrolith_model::{MetadataRow, TenantId};
 
 /// Distinct rows kept per metric.
 const MAX_ROWS_PER_METRIC: usize = 4;

@@ -9,8 +9,8 @@
 use std::sync::Arc;
 
 use super::append::{MAX_CHUNK_BYTES, MAX_CHUNK_SAMPLES};
-use crate::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
-use crate::model::{Columns, Histogram, ResetHint, TimeRange};
+use metrolith_model::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
+use metrolith_model::{Columns, Histogram, ResetHint, TimeRange};
 
 /// Packing is considered each time the buffer grows by this many samples.
 const MIN_PACK_SAMPLES: usize = 96;

@@ -19,7 +19,7 @@ use super::ooo::OooValue;
 use super::series::MemSeries;
 use crate::head::messages::update::Change;
 use crate::head::messages::{Parcel, Position, Queue, Queues, Record, Retired, Span, Update};
-use crate::model::{Histogram, SeriesId, TenantId};
+use metrolith_model::{Histogram, SeriesId, TenantId};
 
 /// A parcel is sealed at this size.
 const PARCEL_BYTES: u64 = 1 << 20;

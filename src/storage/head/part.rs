@@ -26,10 +26,10 @@ use super::snapshot::{
     MAGIC, SectionTag, SnapshotSection, push_exemplar, push_identity, push_metadata, push_window, tenant_section,
 };
 use super::watermark::Watermark;
-use crate::chunk::Chunk;
-use crate::chunk::bits::{push_varint, push_zigzag};
-use crate::codec::put_str;
-use crate::model::{Matcher, MetadataRow, TimeRange};
+use metrolith_model::chunk::Chunk;
+use metrolith_model::chunk::bits::{push_varint, push_zigzag};
+use metrolith_model::codec::put_str;
+use metrolith_model::{Matcher, MetadataRow, TimeRange};
 
 /// Size at which a [`SnapshotSection`] or a frame is full.
 const FRAME_BYTES: usize = 128 << 10;

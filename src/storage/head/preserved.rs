@@ -16,7 +16,7 @@ use roaring::RoaringBitmap;
 
 use super::core::Head;
 use super::series::MemSeries;
-use crate::model::{SeriesId, ShardKey};
+use metrolith_model::{SeriesId, ShardKey};
 
 /// The readers of a head that have paused.
 #[derive(Debug, Default)]
@@ -93,8 +93,8 @@ mod tests {
 
     use super::*;
     use crate::head::{HeadPartKind, HeadReader, PartReader, SharedHead};
-    use crate::model::labels::series_hash;
-    use crate::model::{Labels, MatchOp, Matcher, TenantId, TimeRange};
+    use metrolith_model::labels::series_hash;
+    use metrolith_model::{Labels, MatchOp, Matcher, TenantId, TimeRange};
 
     /// A head that gets a write of all buckets whenever its reader pauses. Every second one is late.
     struct Written {

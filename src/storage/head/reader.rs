@@ -21,8 +21,8 @@ use smallvec::SmallVec;
 use super::core::{Head, HeadTenant};
 use super::preserved::Preserved;
 use super::series::MemSeries;
-use crate::model::work_limit;
-use crate::model::{SampleSelection, TenantId};
+use metrolith_model::work_limit;
+use metrolith_model::{SampleSelection, TenantId};
 
 /// Work budget of a slice. The unit is one byte scanned by a slow regular expression: up to 0.4 µs.
 pub(super) const SLICE_WORK: usize = 4096;
@@ -193,9 +193,9 @@ mod tests {
 
     use super::*;
     use crate::head::{HeadOptions, HeadPartKind, PartReader};
-    use crate::model::labels::series_hash;
-    use crate::model::time::WINDOW_MS;
-    use crate::model::{Labels, MatchOp, Matcher, TimeRange};
+    use metrolith_model::labels::series_hash;
+    use metrolith_model::time::WINDOW_MS;
+    use metrolith_model::{Labels, MatchOp, Matcher, TimeRange};
 
     /// A head that is modified whenever a read pauses.
     struct BusyHead<F> {

@@ -5,10 +5,10 @@
 use std::ops::Range;
 
 use super::fields::{SectionError, take_text, take_u32, take_u64};
-use crate::chunk::Chunk;
-use crate::chunk::bits::{push_varint, push_zigzag, take_varint, take_zigzag};
-use crate::codec::put_str;
-use crate::model::TimeRange;
+use metrolith_model::TimeRange;
+use metrolith_model::chunk::Chunk;
+use metrolith_model::chunk::bits::{push_varint, push_zigzag, take_varint, take_zigzag};
+use metrolith_model::codec::put_str;
 
 /// Series counts per label pair. They are copied out of the head because aggregating takes longer than copying.
 #[derive(Debug, Clone, Default)]

@@ -11,8 +11,8 @@ use roaring::RoaringBitmap;
 
 use super::reader::{HeadReader, SERIES_WORK};
 use super::reduced::{ChunkSpan, Outline};
-use crate::model::time::DAY_MS;
-use crate::model::{Matcher, TimeRange};
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{Matcher, TimeRange};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reduction<'a> {

@@ -16,8 +16,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::core::Head;
 use super::series::{HeadChunk, MemSeries};
 use super::window::window_of;
-use crate::chunk::{Chunk, ChunkKind, Error, join};
-use crate::model::Columns;
+use metrolith_model::Columns;
+use metrolith_model::chunk::{Chunk, ChunkKind, Error, join};
 
 /// Runs per batch, after which no further series is added. Taking or returning them takes under a millisecond.
 const BATCH_RUNS: usize = 1024;
@@ -138,8 +138,8 @@ impl Head {
 mod tests {
     use super::*;
     use crate::head::HeadOptions;
-    use crate::model::time::WINDOW_MS;
-    use crate::model::{Labels, SeriesId, TenantId, TimeRange, stale_nan};
+    use metrolith_model::time::WINDOW_MS;
+    use metrolith_model::{Labels, SeriesId, TenantId, TimeRange, stale_nan};
 
     #[test]
     fn a_chunk_that_stays_as_it_is_is_in_one_batch_only() {

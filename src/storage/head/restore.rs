@@ -24,12 +24,12 @@ use super::totals::DecodedTotals;
 use super::trash::BagId;
 use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, WindowState, window_of};
-use crate::chunk::bits::{take_varint, take_zigzag};
-use crate::chunk::{self, Chunk, FloatEncoder};
-use crate::codec::ByteReader;
-use crate::error::{HasKind, Kind};
-use crate::model::labels::LabelIter;
-use crate::model::{Columns, Exemplar, Labels, MetadataRow, MetricType, TenantId};
+use metrolith_model::chunk::bits::{take_varint, take_zigzag};
+use metrolith_model::chunk::{self, Chunk, FloatEncoder};
+use metrolith_model::codec::ByteReader;
+use metrolith_model::error::{HasKind, Kind};
+use metrolith_model::labels::LabelIter;
+use metrolith_model::{Columns, Exemplar, Labels, MetadataRow, MetricType, TenantId};
 
 /// Why a snapshot could not be restored.
 #[derive(Debug, thiserror::Error)]
@@ -230,7 +230,7 @@ impl Restorer {
         equal: &mut EqualChunks,
         data: &mut &[u8],
     ) -> Result<(), SectionError> {
-        if id >= self.head.next_id || self.head.series_exists(crate::model::SeriesId(id)) {
+        if id >= self.head.next_id || self.head.series_exists(metrolith_model::SeriesId(id)) {
             return Err(SectionError::Malformed("a series id is out of order"));
         }
         // Sparse ids would let a small input allocate large tables.

@@ -10,7 +10,7 @@
 //!
 //! *Not here:* how long a retired series is remembered (`activity`).
 
-use crate::model::{SeriesHashes, ShardKey};
+use metrolith_model::{SeriesHashes, ShardKey};
 
 #[derive(Debug, Default)]
 pub(super) struct RetiredSeries {

@@ -20,7 +20,7 @@ use super::matching::{HeadMatches, infallible};
 use super::reader::{HeadReader, SERIES_WORK};
 use super::selected::HeadSeries;
 use super::series::MemSeries;
-use crate::model::{Columns, Exemplar, Labels, Matcher, SampleSelection, SeriesHashes, TenantId, TimeRange};
+use metrolith_model::{Columns, Exemplar, Labels, Matcher, SampleSelection, SeriesHashes, TenantId, TimeRange};
 
 /// What to copy of the matching series.
 #[derive(Clone, Copy)]
@@ -174,7 +174,7 @@ impl Head {
         self.tenants[series.tenant as usize].index.pairs_in(self.labels.get(series.labels_at, series.label_count))
     }
 
-    pub fn labels(&self, id: crate::model::SeriesId) -> Option<Labels> {
+    pub fn labels(&self, id: metrolith_model::SeriesId) -> Option<Labels> {
         self.series_by_id(id.0).map(|s| self.labels_of(s))
     }
 

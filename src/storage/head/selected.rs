@@ -11,8 +11,8 @@ use smallvec::SmallVec;
 
 use super::ooo::OooBuffer;
 use super::series::MemSeries;
-use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
-use crate::model::{Columns, Labels, SampleSelection, SeriesHashes, ShardKey, TimeRange, prefetch};
+use metrolith_model::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
+use metrolith_model::{Columns, Labels, SampleSelection, SeriesHashes, ShardKey, TimeRange, prefetch};
 
 /// Reads that start at most this long before the newest sample of a series are decoded at once.
 const RECENT_MS: i64 = 10 * 60_000;
@@ -21,7 +21,7 @@ const RECENT_MS: i64 = 10 * 60_000;
 #[derive(Debug, Clone)]
 pub struct HeadSeries {
     pub labels: Labels,
-    /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
+    /// [`series_hash`](metrolith_model::labels::series_hash) of tenant and labels.
     pub hash: u64,
     pub key: ShardKey,
     pub(super) cursor: ChunkCursor,

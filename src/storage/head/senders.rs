@@ -8,7 +8,7 @@
 //! *Not here:* which samples are checked (`ingest::shard::row_kind`), labels for senders (`ingest::decode`).
 
 use super::core::Head;
-use crate::model::SeriesId;
+use metrolith_model::SeriesId;
 
 /// A holder that is silent for this long has ended, as its series has for a query.
 const SILENCE_MS: i64 = 300_000;
@@ -41,8 +41,8 @@ fn is_wavering(a: i64, b: i64) -> bool {
 mod tests {
     use super::*;
     use crate::head::HeadOptions;
-    use crate::model::labels::series_hash;
-    use crate::model::{Labels, TenantId};
+    use metrolith_model::labels::series_hash;
+    use metrolith_model::{Labels, TenantId};
 
     #[test]
     fn only_a_sender_that_runs_beside_the_holder_is_a_second_one() {

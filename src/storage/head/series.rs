@@ -6,8 +6,8 @@
 //! *Not here:* labels as text (`index`), deciding whether to accept a sample (`append`).
 
 use super::ooo::OooBuffer;
-use crate::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
-use crate::model::{SeriesHashes, ShardKey, TimeRange};
+use metrolith_model::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
+use metrolith_model::{SeriesHashes, ShardKey, TimeRange};
 
 /// A sealed chunk and its window generation.
 #[derive(Debug, Clone)]

@@ -16,10 +16,10 @@ use super::exemplars::ExemplarEntry;
 use super::metadata::NO_TIME;
 use super::series::MemSeries;
 use super::window::{WindowInfo, start_of};
-use crate::chunk::Chunk;
-use crate::chunk::bits::{push_varint, push_zigzag};
-use crate::codec::put_str;
-use crate::model::MetadataRow;
+use metrolith_model::MetadataRow;
+use metrolith_model::chunk::Chunk;
+use metrolith_model::chunk::bits::{push_varint, push_zigzag};
+use metrolith_model::codec::put_str;
 
 /// First bytes of a snapshot; the last is the version.
 pub(super) const MAGIC: [u8; 8] = *b"MLHEAD\0\x01";

@@ -6,9 +6,9 @@
 use super::core::Head;
 use super::fields::{SectionError, take_text};
 use super::series::MemSeries;
-use crate::chunk::bits::{push_varint, take_varint};
-use crate::codec::put_str;
-use crate::model::labels::push_canonical;
+use metrolith_model::chunk::bits::{push_varint, take_varint};
+use metrolith_model::codec::put_str;
+use metrolith_model::labels::push_canonical;
 
 /// Stands in place of a number before the definition of the next symbol.
 const NEW: u32 = 0;

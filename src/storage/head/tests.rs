@@ -6,13 +6,13 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::labels::series_hash;
-use crate::model::time::{WINDOW_MS, window_start};
-use crate::model::{
+use metrolith_fixtures::golden::{golden, released};
+use metrolith_model::labels::series_hash;
+use metrolith_model::time::{WINDOW_MS, window_start};
+use metrolith_model::{
     Columns, ExemplarRow, Histogram, Labels, MatchOp, Matcher, MetadataRow, MetricType, SampleRow, SampleSelection,
     SeriesId, Span, TenantId, TimeRange, stale_nan,
 };
-use metrolith_fixtures::golden::{golden, released};
 
 const OOO_LIMIT_MS: i64 = 3_600_000;
 
@@ -307,7 +307,7 @@ proptest! {
         let mut got: Vec<_> =
             head.select(&tenant(), &matchers, TimeRange::all()).into_iter().map(|s| s.labels).collect();
         let mut want: Vec<_> =
-            all.into_iter().filter(|l| crate::model::matcher::all_match(&matchers, l.canonical())).collect();
+            all.into_iter().filter(|l| metrolith_model::matcher::all_match(&matchers, l.canonical())).collect();
         got.sort();
         want.sort();
         prop_assert_eq!(&got, &want);

@@ -11,11 +11,11 @@ use bytes::Bytes;
 
 use super::exemplars::SeriesExemplars;
 use super::flush::{TenantWindow, WindowSeries};
-use crate::chunk::Chunk;
-use crate::codec::{ByteReader, Malformed, put_bytes, put_f64, put_str, put_varint, put_zigzag};
-use crate::model::labels::series_hash;
-use crate::model::time::WINDOW_MS;
-use crate::model::{Exemplar, Labels, TenantId};
+use metrolith_model::chunk::Chunk;
+use metrolith_model::codec::{ByteReader, Malformed, put_bytes, put_f64, put_str, put_varint, put_zigzag};
+use metrolith_model::labels::series_hash;
+use metrolith_model::time::WINDOW_MS;
+use metrolith_model::{Exemplar, Labels, TenantId};
 
 const VERSION: u8 = 1;
 /// About a megabyte. Replicas agree on a number of series, but not on their size.
@@ -155,7 +155,7 @@ fn read_labels(r: &mut ByteReader<'_>) -> Result<Labels, Malformed> {
 mod tests {
     use super::*;
     use crate::head::{Head, HeadOptions, HeadReader};
-    use crate::model::{Columns, ExemplarRow, TimeRange};
+    use metrolith_model::{Columns, ExemplarRow, TimeRange};
 
     #[test]
     fn the_trash_has_exactly_what_was_deleted_and_survives_a_snapshot() {

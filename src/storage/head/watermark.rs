@@ -8,7 +8,7 @@
 //! *Not here:* what is cached (`query::settled`), rejecting late samples (`append`).
 
 use super::core::Head;
-use crate::model::TenantId;
+use metrolith_model::TenantId;
 
 /// The index of a log entry, and the position of a section in it.
 type LogPosition = (u64, u64);
@@ -60,7 +60,7 @@ impl Head {
 mod tests {
     use super::*;
     use crate::head::{HeadOptions, HeadPartKind, HeadReader, PartReader};
-    use crate::model::{Labels, TimeRange};
+    use metrolith_model::{Labels, TimeRange};
 
     #[test]
     fn a_part_carries_the_watermark_only_on_request() {

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::time::WINDOW_MS;
+use metrolith_model::time::WINDOW_MS;
 
 /// Maximum number of window generations in a head. A request may contain any timestamps and each window costs a block,
 /// so without a limit a shard could spend all its time flushing. Old windows are flushed soon, which frees capacity.

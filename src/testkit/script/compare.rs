@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 
 use super::parse::{Eval, EvalTime, ExpectedAnnotations, ExpectedSeries};
-use crate::model::histogram::compacted;
-use crate::model::{Histogram, Labels, StepGrid, is_stale};
-use crate::promql::annotations::{Annotations, Severity};
-use crate::promql::exec::column::Sample;
-use crate::promql::exec::result::{InstantSample, QueryValue, RangeSeries};
-use crate::promql::memory::Point;
-use crate::promql::series_values::ParsedValue;
+use metrolith_model::histogram::compacted;
+use metrolith_model::{Histogram, Labels, StepGrid, is_stale};
+use metrolith_promql::annotations::{Annotations, Severity};
+use metrolith_promql::exec::column::Sample;
+use metrolith_promql::exec::result::{InstantSample, QueryValue, RangeSeries};
+use metrolith_promql::memory::Point;
+use metrolith_promql::series_values::ParsedValue;
 
 const EPSILON: f64 = 1e-6;
 

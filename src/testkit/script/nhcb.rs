@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::parse::{Load, LoadSeries};
-use crate::model::histogram::CUSTOM_BUCKETS_SCHEMA;
-use crate::model::{Histogram, Labels, METRIC_NAME, Span};
-use crate::promql::memory::Point;
+use metrolith_model::histogram::CUSTOM_BUCKETS_SCHEMA;
+use metrolith_model::{Histogram, Labels, METRIC_NAME, Span};
+use metrolith_promql::memory::Point;
 
 #[derive(Default)]
 struct ClassicSamples {
@@ -89,5 +89,5 @@ fn build(mut classic: ClassicSamples) -> Result<Histogram, String> {
         custom_values: classic.buckets.iter().map(|b| b.0).collect(),
         ..Histogram::default()
     };
-    Ok(crate::model::histogram::compacted(h))
+    Ok(metrolith_model::histogram::compacted(h))
 }

@@ -8,10 +8,10 @@
 
 use regex::Regex;
 
-use crate::model::time::parse_duration_ms;
-use crate::model::{Labels, StepGrid};
-use crate::promql::parse_metric;
-use crate::promql::series_values::{ParsedValue, parse_starts, parse_values};
+use metrolith_model::time::parse_duration_ms;
+use metrolith_model::{Labels, StepGrid};
+use metrolith_promql::parse_metric;
+use metrolith_promql::series_values::{ParsedValue, parse_starts, parse_values};
 
 /// A command and the 1-based line it begins on.
 #[derive(Debug, Clone)]
@@ -291,9 +291,9 @@ fn bare_number(line: &str) -> Option<f64> {
 
 /// Returns the bytes that a Go string literal denotes.
 fn unquote(text: &str) -> Result<Vec<u8>, String> {
-    use crate::promql::ast::Expr;
+    use metrolith_promql::ast::Expr;
     // A string literal is itself a valid query.
-    let ast = crate::promql::parse(text, crate::promql::ParseOptions::all()).map_err(|e| e.to_string())?;
+    let ast = metrolith_promql::parse(text, metrolith_promql::ParseOptions::all()).map_err(|e| e.to_string())?;
     match ast.expr(ast.root) {
         Expr::String(bytes) => Ok(bytes.to_vec()),
         _ => Err(format!("not a string: {text}")),

@@ -9,18 +9,18 @@
 use super::compare::{check_annotations, check_sorted, check_value, check_vector};
 use super::nhcb;
 use super::parse::{Command, CommandKind, Eval, EvalTime, Load, parse_script};
-use crate::model::{Labels, StepGrid};
-use crate::promql::ast::{Ast, At, Expr, ExprId};
-use crate::promql::exec::column::Sample;
-use crate::promql::exec::control::CancelToken;
-use crate::promql::exec::helpers::Helpers;
-use crate::promql::exec::result::{InstantSample, QueryResult, QueryValue};
-use crate::promql::exec::{Engine, EngineOptions, Times};
-use crate::promql::memory::{MemorySource, Point};
-use crate::promql::signature::FunctionName;
-use crate::promql::source::Source;
-use crate::promql::{ParseOptions, parse};
 use crate::testkit::pieces::Pieces;
+use metrolith_model::{Labels, StepGrid};
+use metrolith_promql::ast::{Ast, At, Expr, ExprId};
+use metrolith_promql::exec::column::Sample;
+use metrolith_promql::exec::control::CancelToken;
+use metrolith_promql::exec::helpers::Helpers;
+use metrolith_promql::exec::result::{InstantSample, QueryResult, QueryValue};
+use metrolith_promql::exec::{Engine, EngineOptions, Times};
+use metrolith_promql::memory::{MemorySource, Point};
+use metrolith_promql::signature::FunctionName;
+use metrolith_promql::source::Source;
+use metrolith_promql::{ParseOptions, parse};
 
 /// The outcome of one eval.
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ pub fn options() -> EngineOptions {
     EngineOptions {
         delayed_name_removal: true,
         use_start_timestamps: true,
-        limits: crate::promql::exec::control::Limits { max_samples: 10_000, ..Default::default() },
+        limits: metrolith_promql::exec::control::Limits { max_samples: 10_000, ..Default::default() },
         ..EngineOptions::default()
     }
 }

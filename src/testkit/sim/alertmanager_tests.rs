@@ -26,17 +26,17 @@ use tokio::time::sleep;
 use super::Options;
 use super::network::Port;
 use super::world::{NODES, World, has_compared_clocks};
-use crate::alerting::alertmanager::dispatch::Dispatcher;
-use crate::alertmanager::alert::{Annotations, PostedAlert};
-use crate::alertmanager::receivers::{Attempt, Delivery, Sender, Verdict};
-use crate::alertmanager::silence::{PostedSilence, SilenceMatcher};
-use crate::config::Config;
-use crate::env::disk::{Disk, SimDisk};
-use crate::env::rng;
-use crate::error::Kind;
-use crate::model::{Labels, TenantId};
-use crate::problems::kinds::RECEIVER_FAILING;
 pub use handover_tests::*;
+use metrolith_alerting::alertmanager::dispatch::Dispatcher;
+use metrolith_config::Config;
+use metrolith_env::disk::{Disk, SimDisk};
+use metrolith_env::problems::kinds::RECEIVER_FAILING;
+use metrolith_env::rng;
+use metrolith_model::error::Kind;
+use metrolith_model::{Labels, TenantId};
+use metrolith_rules::alertmanager::alert::{Annotations, PostedAlert};
+use metrolith_rules::alertmanager::receivers::{Attempt, Delivery, Sender, Verdict};
+use metrolith_rules::alertmanager::silence::{PostedSilence, SilenceMatcher};
 
 const FILE: &str = r#"
 route:

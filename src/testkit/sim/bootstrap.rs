@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::world::{EPOCH, NODES, REPLICAS, World};
-use crate::meta::rebuild::{RestoredBucket, restore};
-use crate::meta::{ClusterId, Command, Init, JoinDetails, META, MetaReply, Node, Placement, protocol, shard_group};
-use crate::model::{NodeId, ShardId};
-use crate::raft::{GroupId, Peer, ReplicaId};
-use crate::recovery::versions::prepare_take_over;
+use metrolith_catalog::meta::rebuild::{RestoredBucket, restore};
+use metrolith_catalog::meta::{
+    ClusterId, Command, Init, JoinDetails, META, MetaReply, Node, Placement, protocol, shard_group,
+};
+use metrolith_model::{NodeId, ShardId};
+use metrolith_raft::{GroupId, Peer, ReplicaId};
+use metrolith_recovery::versions::prepare_take_over;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(uuid::Uuid::from_u128(0x51));
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);

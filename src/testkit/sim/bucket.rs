@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 
 use super::Planted;
 use super::world::World;
-use crate::env::Rng;
-use crate::store::faulty::{Fault, FaultyStore, StoreOp};
-use crate::store::{Bucket, Metrics, Tables};
+use metrolith_catalog::store::faulty::{Fault, FaultyStore, StoreOp};
+use metrolith_catalog::store::{Bucket, Metrics, Tables};
+use metrolith_env::Rng;
 
 /// The maximum latency of a healthy bucket, in microseconds.
 pub(super) const NORMAL_LATENCY_US: u64 = 5_000;

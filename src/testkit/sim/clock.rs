@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::env::Clock;
+use metrolith_env::Clock;
 
 /// The wall time at the start of a simulation, in milliseconds: half an hour before a window ends.
 pub(super) const START_MS: i64 = 1_700_004_600_000;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::env::{Rng, SeededRng};
+use metrolith_env::{Rng, SeededRng};
 
 /// Overrides the conditions that it names, as in `round_trip_ms=400 fsync_ms=0`.
 const VARIABLE: &str = "METROLITH_SIM_CONDITIONS";

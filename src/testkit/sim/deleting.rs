@@ -16,17 +16,17 @@ use super::Planted;
 use super::node::SimProcess;
 use super::workload::{REQUEST_TIMEOUT, select_series};
 use super::world::{NODES, World};
-use crate::block::BlockReader;
-use crate::env::{Rng, SeededRng};
-use crate::ingest::decode::exposition::push;
-use crate::ingest::delete::DeleteRequest;
-use crate::ingest::outcome::Rejections;
-use crate::model::time::HOUR_MS;
-use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
-use crate::query::reader::Reader;
-use crate::query::settled::Settled;
-use crate::query::{QueryJob, QueryKind};
-use crate::store::layout::{DirEncoding, TableDir, delete_app_id};
+use metrolith_catalog::store::layout::{DirEncoding, TableDir, delete_app_id};
+use metrolith_env::{Rng, SeededRng};
+use metrolith_ingest::decode::exposition::push;
+use metrolith_ingest::delete::DeleteRequest;
+use metrolith_ingest::outcome::Rejections;
+use metrolith_model::time::HOUR_MS;
+use metrolith_model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
+use metrolith_query::reader::Reader;
+use metrolith_query::settled::Settled;
+use metrolith_query::{QueryJob, QueryKind};
+use metrolith_storage::block::BlockReader;
 
 const NAME: &str = "deleting";
 /// The number of series that are written at a time.

@@ -17,17 +17,17 @@ use super::node::SimProcess;
 use super::workload::{select_series, tenant};
 use super::world::{NODES, World, has_compared_clocks, initial_groups};
 use super::{Options, Planted};
-use crate::config::Config;
-use crate::env::{Rng, rng};
-use crate::error::{HasKind, Kind};
-use crate::ingest::delete::DeleteRequest;
-use crate::ingest::outcome::{Reason, WriteOutcome};
-use crate::ingest::{IngestError, Origin};
-use crate::meta::placement::place_epoch;
-use crate::meta::{Command, MetaReply, shard_group};
-use crate::model::delta::DeltaInterval;
-use crate::model::{BatchBuilder, Epoch, Labels, Matcher, SampleRow, ShardId, TimeRange};
-use crate::raft::{GroupId, ReplicaId};
+use metrolith_catalog::meta::placement::place_epoch;
+use metrolith_catalog::meta::{Command, MetaReply, shard_group};
+use metrolith_config::Config;
+use metrolith_env::{Rng, rng};
+use metrolith_ingest::delete::DeleteRequest;
+use metrolith_ingest::outcome::{Reason, WriteOutcome};
+use metrolith_ingest::{IngestError, Origin};
+use metrolith_model::delta::DeltaInterval;
+use metrolith_model::error::{HasKind, Kind};
+use metrolith_model::{BatchBuilder, Epoch, Labels, Matcher, SampleRow, ShardId, TimeRange};
+use metrolith_raft::{GroupId, ReplicaId};
 
 /// Enough series to reach every shard.
 const SERIES: u64 = 12;

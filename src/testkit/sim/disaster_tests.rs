@@ -17,12 +17,12 @@ use super::history::value;
 use super::workload::{self, labels_of, select, tenant};
 use super::world::{CLIENTS, NODES, World, has_compared_clocks};
 use super::{Options, faults};
-use crate::config::Config;
-use crate::env::rng;
-use crate::ingest::decode::exposition::push;
-use crate::meta::ClusterId;
-use crate::meta::admin::{ClusterAdmin, Removal};
-use crate::model::{Batch, SampleRow, TimeRange};
+use metrolith_catalog::meta::ClusterId;
+use metrolith_catalog::meta::admin::{ClusterAdmin, Removal};
+use metrolith_config::Config;
+use metrolith_env::rng;
+use metrolith_ingest::decode::exposition::push;
+use metrolith_model::{Batch, SampleRow, TimeRange};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const FOR_GOOD: Duration = Duration::from_secs(1 << 30);
@@ -185,7 +185,7 @@ pub async fn a_member_notices_that_old_copies_have_lost_the_last_writes_that_it_
     let (mut copy, witness) = (world(original.options.seed, None), original.leader(original.groups()[0]).unwrap().0);
     let nodes = &mut Arc::get_mut(&mut copy).unwrap().nodes;
     nodes.iter_mut().for_each(|(id, node)| node.disk = original.nodes[id].disk.fork(*id));
-    let entry = crate::ingest::shard::entry::close_entry(0);
+    let entry = metrolith_ingest::shard::entry::close_entry(0);
     original.leader(original.groups()[0]).unwrap().1.group.propose(entry).await.unwrap();
     sleep(2 * INTERVAL).await;
     lose_all(&original);

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Planted;
-use crate::env::{Disk, DiskFile, Rng, SeededRng, SimDisk};
+use metrolith_env::{Disk, DiskFile, Rng, SeededRng, SimDisk};
 
 /// The size of a log frame without payload.
 const EMPTY_FRAME_BYTES: usize = 56;

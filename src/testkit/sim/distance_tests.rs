@@ -27,12 +27,12 @@ use super::node::SimNode;
 use super::rules::{self, ALERTMANAGERS};
 use super::workload::{labels_of, tenant};
 use super::world::{DISK_LATENCY_US, World};
-use crate::config::Config;
-use crate::env::{Rng, rng};
-use crate::ingest::decode::exposition::push;
-use crate::ingest::outcome::Rejections;
-use crate::model::{Batch, Labels, SampleRow, TimeRange};
-use crate::raft::{Group, GroupId};
+use metrolith_config::Config;
+use metrolith_env::{Rng, rng};
+use metrolith_ingest::decode::exposition::push;
+use metrolith_ingest::outcome::Rejections;
+use metrolith_model::{Batch, Labels, SampleRow, TimeRange};
+use metrolith_raft::{Group, GroupId};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The series that are written through each node: enough to reach every shard.

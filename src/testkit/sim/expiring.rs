@@ -14,12 +14,12 @@ use std::time::Duration;
 use super::node::SimProcess;
 use super::workload::{REQUEST_TIMEOUT, select_series};
 use super::world::{NODES, World};
-use crate::config::Limits;
-use crate::env::{Rng, SeededRng};
-use crate::ingest::decode::exposition::push;
-use crate::ingest::outcome::Rejections;
-use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
-use crate::store::layout::{self, DirEncoding, TableDir};
+use metrolith_catalog::store::layout::{self, DirEncoding, TableDir};
+use metrolith_config::Limits;
+use metrolith_env::{Rng, SeededRng};
+use metrolith_ingest::decode::exposition::push;
+use metrolith_ingest::outcome::Rejections;
+use metrolith_model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
 
 const RETENTION: Duration = Duration::from_secs(2 * 3600);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);

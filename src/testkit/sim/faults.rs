@@ -14,9 +14,9 @@ use super::bucket::NORMAL_LATENCY_US;
 use super::invariants;
 use super::network::{HEALTHY_LINKS, LinkQuality};
 use super::world::{DISK_LATENCY_US, NODES, World};
-use crate::env::{self, Rng};
-use crate::meta::META;
-use crate::raft::GroupId;
+use metrolith_catalog::meta::META;
+use metrolith_env::Rng;
+use metrolith_raft::GroupId;
 
 const HOUR_MS: i64 = 3_600_000;
 const MAX_BLACKOUTS: u64 = 3;
@@ -36,7 +36,9 @@ pub(super) async fn run(world: &Arc<World>, duration: Duration) {
 /// Lets every step of a compaction job crash its node.
 fn kill_compactors(world: &Arc<World>) {
     let world = Arc::downgrade(world);
-    env::crash::observe(move |node, step| world.upgrade().iter().for_each(|world| maybe_crash(world, node.0, 4, step)));
+    metrolith_env::crash::observe(move |node, step| {
+        world.upgrade().iter().for_each(|world| maybe_crash(world, node.0, 4, step))
+    });
 }
 
 /// Pauses the clients now and then so that groups quiesce, if quiescing is enabled.

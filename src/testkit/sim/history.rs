@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::clock::START_MS;
-use crate::model::TimeRange;
+use metrolith_model::TimeRange;
 
 #[derive(Default)]
 pub(super) struct History {

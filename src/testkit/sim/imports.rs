@@ -15,11 +15,11 @@ use std::time::Duration;
 use super::node::SimProcess;
 use super::workload::{OUT_OF_ORDER, select_series};
 use super::world::{NODES, World};
-use crate::env::Rng;
-use crate::error::Kind;
-use crate::ingest::decode::exposition::push;
-use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
-use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
+use metrolith_env::Rng;
+use metrolith_ingest::decode::exposition::push;
+use metrolith_ingest::outcome::{Reason, Rejections, WriteOutcome};
+use metrolith_model::error::Kind;
+use metrolith_model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
 
 const HOUR_MS: i64 = 3_600_000;
 /// The maximum age of an imported sample.

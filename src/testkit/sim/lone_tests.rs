@@ -15,12 +15,12 @@ use super::rules::{ALERTMANAGERS, propose_rules};
 use super::scraping::{Cluster, INTERVAL_MS, static_job, wait};
 use super::workload::tenant;
 use super::world::NODES;
-use crate::alerting::replicated::state::SlotGap;
-use crate::alerting::ruler::senders::Peer;
-use crate::env::{Rng, SeededRng};
-use crate::ingest::decode::exposition::push;
-use crate::model::{Batch, Labels, SampleRow, is_stale};
-use crate::raft::GroupId;
+use metrolith_alerting::replicated::state::SlotGap;
+use metrolith_alerting::ruler::senders::Peer;
+use metrolith_env::{Rng, SeededRng};
+use metrolith_ingest::decode::exposition::push;
+use metrolith_model::{Batch, Labels, SampleRow, is_stale};
+use metrolith_raft::GroupId;
 
 const TARGETS: usize = 4;
 const RULES: &str = r#"

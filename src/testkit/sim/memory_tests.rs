@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::scraping::{Cluster, static_job, wait};
 use super::world::NODES;
-use crate::memory::{Memory, Resident};
+use metrolith_env::memory::{Memory, Resident};
 
 /// The resident memory of every node.
 #[derive(Debug, Default)]

@@ -65,8 +65,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use self::conditions::Conditions;
-use crate::env::rng;
-use crate::meta::{META, shard_of_group};
+use metrolith_catalog::meta::{META, shard_of_group};
+use metrolith_env::rng;
 
 /// The time for in-flight messages to drain after a fault begins.
 const DRAIN_TIME: Duration = Duration::from_secs(10);

@@ -27,15 +27,15 @@ use tonic::codegen::{Service as _, StdError, http};
 use super::Planted;
 use super::conditions::Conditions;
 use super::world::World;
-use crate::api::grpc::PeerService;
-use crate::env::{Rng, SeededRng};
-use crate::peers::SimulatedHandler;
-use crate::peers::simulated_grpc as grpc;
-use crate::proto::v1::peer_server::PeerServer;
-use crate::proto::v1::{
+use metrolith_api::grpc::PeerService;
+use metrolith_env::{Rng, SeededRng};
+use metrolith_formats::proto::v1::peer_server::PeerServer;
+use metrolith_formats::proto::v1::{
     ExchangeRequest, ExchangeResponse, RaftMessage, ReadIndexReply, ReadIndexRequest, RequestPayload, ResponsePayload,
 };
-use crate::raft::{GroupId, leader_of, vote_of};
+use metrolith_raft::peers::SimulatedHandler;
+use metrolith_raft::peers::simulated_grpc as grpc;
+use metrolith_raft::{GroupId, leader_of, vote_of};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// What a call sends in one turn, as in HTTP/2.

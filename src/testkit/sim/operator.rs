@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use super::world::{NODES, REPLICAS, World};
 use super::{pairs, workload};
-use crate::env::{Rng, SeededRng};
-use crate::meta::amendment::epoch_entry;
-use crate::meta::placement::place_epoch;
-use crate::meta::{Command, MetaReply};
-use crate::model::{Epoch, NodeId};
-use crate::raft::{GroupId, ReplicaId};
+use metrolith_catalog::meta::amendment::epoch_entry;
+use metrolith_catalog::meta::placement::place_epoch;
+use metrolith_catalog::meta::{Command, MetaReply};
+use metrolith_env::{Rng, SeededRng};
+use metrolith_model::{Epoch, NodeId};
+use metrolith_raft::{GroupId, ReplicaId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);

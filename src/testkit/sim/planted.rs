@@ -8,17 +8,17 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use crate::alerting::GroupKey;
-use crate::alerting::replicated::command::{Decide, DecisionBase};
-use crate::alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
-use crate::alerting::ruler::group_task::{GroupTask, RulerContext};
-use crate::ingest::flush::blocks::build;
-use crate::ingest::flush::flusher::Flusher;
-use crate::ingest::shard::ingester::Shard;
-use crate::meta::upgrade::{directory_for, schema_for};
-use crate::meta::{Command, Commit};
-use crate::model::BlockName;
-use crate::store::layout::flush_app_id;
+use metrolith_alerting::GroupKey;
+use metrolith_alerting::replicated::command::{Decide, DecisionBase};
+use metrolith_alerting::replicated::state::{RuleGroup, RuleState, StepPosition};
+use metrolith_alerting::ruler::group_task::{GroupTask, RulerContext};
+use metrolith_catalog::meta::upgrade::{directory_for, schema_for};
+use metrolith_catalog::meta::{Command, Commit};
+use metrolith_catalog::store::layout::flush_app_id;
+use metrolith_ingest::flush::blocks::build;
+use metrolith_ingest::flush::flusher::Flusher;
+use metrolith_ingest::shard::ingester::Shard;
+use metrolith_model::BlockName;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Added to the sequence numbers of duplicate flushes.

@@ -20,34 +20,34 @@ use super::network::Port;
 use super::planted::{mark_live_series_stale, run_group_without_rewrite, write_early};
 use super::workload::REQUEST_TIMEOUT;
 use super::world::{NODES, World};
-use crate::alerting::notify::http::{DeliveryError, PostAlerts};
-use crate::alerting::replicated::command::SetFiles;
-use crate::alerting::replicated::definition::GroupDefaults;
-use crate::alerting::ruler::evaluation::{RuleQuerier, RuleValue};
-use crate::alerting::ruler::group_task::{RulerContext, run_group};
-use crate::alerting::{Definition, GroupKey, GroupOrigin, Ruler};
-use crate::config::Alerting;
-use crate::config::alerting::Alertmanagers;
-use crate::config::discovery::StaticConfig;
-use crate::env::{Rng, SeededRng};
-use crate::ingest::decode::exposition::push;
-use crate::ingest::outcome::Rejections;
-use crate::ingest::{Ingest, Shards};
-use crate::model::time::format_timestamp;
-use crate::model::{Batch, Labels, NodeId, SampleRow, TenantId};
 use crate::node::components::Components;
-use crate::promql::ast::Ast;
-use crate::promql::exec::control::CancelToken;
-use crate::promql::exec::error::Error as EvalError;
-use crate::promql::exec::result::QueryValue;
-use crate::promql::exec::{Engine, EngineOptions, Times};
-use crate::promql::source::Source;
-use crate::promql::{ParseOptions, parse};
-use crate::query::jobs::batch::{TimedResult, definitive_result};
-use crate::query::reader::Reader;
-use crate::query::storage::source::TenantSource;
-use crate::query::{Queries, QueryBatch, QueryError, QueryJob, QueryKind, QueryRequest};
-use crate::rules::file::{FileOptions, read};
+use metrolith_alerting::notify::http::{DeliveryError, PostAlerts};
+use metrolith_alerting::replicated::command::SetFiles;
+use metrolith_alerting::replicated::definition::GroupDefaults;
+use metrolith_alerting::ruler::evaluation::{RuleQuerier, RuleValue};
+use metrolith_alerting::ruler::group_task::{RulerContext, run_group};
+use metrolith_alerting::{Definition, GroupKey, GroupOrigin, Ruler};
+use metrolith_config::Alerting;
+use metrolith_config::alerting::Alertmanagers;
+use metrolith_config::discovery::StaticConfig;
+use metrolith_env::{Rng, SeededRng};
+use metrolith_ingest::decode::exposition::push;
+use metrolith_ingest::outcome::Rejections;
+use metrolith_ingest::{Ingest, Shards};
+use metrolith_model::time::format_timestamp;
+use metrolith_model::{Batch, Labels, NodeId, SampleRow, TenantId};
+use metrolith_promql::ast::Ast;
+use metrolith_promql::exec::control::CancelToken;
+use metrolith_promql::exec::error::Error as EvalError;
+use metrolith_promql::exec::result::QueryValue;
+use metrolith_promql::exec::{Engine, EngineOptions, Times};
+use metrolith_promql::source::Source;
+use metrolith_promql::{ParseOptions, parse};
+use metrolith_query::jobs::batch::{TimedResult, definitive_result};
+use metrolith_query::reader::Reader;
+use metrolith_query::storage::source::TenantSource;
+use metrolith_query::{Queries, QueryBatch, QueryError, QueryJob, QueryKind, QueryRequest};
+use metrolith_rules::file::{FileOptions, read};
 
 /// Covers late input, a series that moves between rules, dependent rules, and alerts that fire and resolve.
 const RULES: &str = r#"
@@ -253,7 +253,7 @@ pub(super) fn clients(world: &Arc<World>) -> Vec<JoinHandle<()>> {
 fn files(tenant: &TenantId, text: &str) -> Result<SetFiles, String> {
     let defaults = GroupDefaults { interval_ms: 1_000, query_offset_ms: 0 };
     let groups = read(text, FileOptions::default()).map_err(|e| format!("{e:?}"))?.groups.into_iter();
-    let group = |group: crate::rules::file::GroupSpec| {
+    let group = |group: metrolith_rules::file::GroupSpec| {
         let (tenant, namespace, name) = (tenant.clone(), "sim.yaml".to_owned(), group.name.clone());
         let definition = Definition::new(group, defaults, ParseOptions::default())?;
         Ok((GroupKey { tenant, origin: GroupOrigin::File, namespace, name }, definition))

@@ -17,11 +17,11 @@ use super::clock::SimClock;
 use super::node::SimNode;
 use super::workload::tenant;
 use super::world::{DISK_LATENCY_US, World, has_compared_clocks};
-use crate::config::Config;
-use crate::env::rng;
-use crate::ingest::decode::exposition::push;
-use crate::ingest::outcome::Rejections;
-use crate::model::{Batch, Labels, SampleRow};
+use metrolith_config::Config;
+use metrolith_env::rng;
+use metrolith_ingest::decode::exposition::push;
+use metrolith_ingest::outcome::Rejections;
+use metrolith_model::{Batch, Labels, SampleRow};
 
 /// With so many requests a second, a node receives a million series every 15 s.
 const REQUESTS: u64 = 33;

@@ -13,10 +13,10 @@ use std::time::Duration;
 use super::scraping::{Cluster, INTERVAL_MS, addresses, job, static_job, wait};
 use super::workload::tenant;
 use super::world::NODES;
-use crate::meta::{Command, NodeStatus};
-use crate::model::{NodeId, is_stale};
-use crate::raft::GroupId;
-use crate::scrape::scraper::FetchError;
+use metrolith_catalog::meta::{Command, NodeStatus};
+use metrolith_model::{NodeId, is_stale};
+use metrolith_raft::GroupId;
+use metrolith_scrape::scraper::FetchError;
 
 const TARGETS: usize = 16;
 

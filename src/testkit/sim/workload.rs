@@ -18,15 +18,15 @@ use super::imports;
 use super::invariants::{reads_see_acks, results_are_decided, settled_reads_repeat};
 use super::node::SimProcess;
 use super::world::{CLIENTS, NODES, World};
-use crate::env::Rng;
-use crate::error::Error;
-use crate::ingest::decode::exposition::push;
-use crate::ingest::outcome::{Reason, Rejections};
-use crate::model::{Batch, Columns, Labels, Matcher, SampleRow, TenantId, TimeRange};
-use crate::promql::source::{SelectRequest, Source};
-use crate::query::reader::Reader;
-use crate::query::{QueryJob, QueryKind};
-use crate::store::layout::{DirEncoding, TableDir};
+use metrolith_catalog::store::layout::{DirEncoding, TableDir};
+use metrolith_env::Rng;
+use metrolith_ingest::decode::exposition::push;
+use metrolith_ingest::outcome::{Reason, Rejections};
+use metrolith_model::error::Error;
+use metrolith_model::{Batch, Columns, Labels, Matcher, SampleRow, TenantId, TimeRange};
+use metrolith_promql::source::{SelectRequest, Source};
+use metrolith_query::reader::Reader;
+use metrolith_query::{QueryJob, QueryKind};
 
 /// The out-of-order window: a sample may be rejected if it is more than this behind the newest one.
 pub(super) const OUT_OF_ORDER: Duration = Duration::from_secs(6 * 3600);

@@ -28,13 +28,13 @@ use super::rules::{self, SimAlertmanagers};
 use super::trace::Trace;
 use super::workload::{OUT_OF_ORDER, dir, tenant};
 use super::{Options, Planted, SimOutcome};
-use crate::config::{ByteSize, Config, Limits, LiveConfig};
-use crate::env::{Clock, Rng, SeededRng};
-use crate::ingest::shard::ingester::Shard;
-use crate::meta::{self, shard_group};
-use crate::model::{Epoch, ShardId};
-use crate::raft::{Group, GroupId};
-use crate::store::{TableSnapshot, Tables};
+use metrolith_catalog::meta::{self, shard_group};
+use metrolith_catalog::store::{TableSnapshot, Tables};
+use metrolith_config::{ByteSize, Config, Limits, LiveConfig};
+use metrolith_env::{Clock, Rng, SeededRng};
+use metrolith_ingest::shard::ingester::Shard;
+use metrolith_model::{Epoch, ShardId};
+use metrolith_raft::{Group, GroupId};
 
 pub(super) const NODES: u64 = 5;
 /// The initial number of replicas per shard.

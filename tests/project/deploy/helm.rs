@@ -103,7 +103,7 @@ fn only_settings_that_cannot_be_reloaded_restart_the_pods() {
 
 #[test]
 fn the_chart_lists_the_settings_that_a_reload_applies() {
-    let source = include_str!("../../../src/config/config/live.rs");
+    let source = include_str!("../../../src/config/live.rs");
     let (_, rest) = source.split_once("// Only these settings are reloadable.").unwrap();
     let (assignments, _) = rest.split_once("let ").unwrap();
     let words = assignments.split(|c: char| !c.is_alphanumeric() && !"._".contains(c));

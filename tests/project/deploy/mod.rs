@@ -117,11 +117,11 @@ fn assert_pinned(image: &str) {
 /// Asserts that the server has a route for `path`.
 fn assert_is_route(path: &str) {
     let routes = concat!(
-        include_str!("../../../src/api/api/http/mod.rs"),
-        include_str!("../../../src/api/api/http/write/mod.rs"),
-        include_str!("../../../src/api/api/http/query/mod.rs"),
-        include_str!("../../../src/api/api/http/status/mod.rs"),
-        include_str!("../../../src/api/api/http/admin/mod.rs")
+        include_str!("../../../src/api/http/mod.rs"),
+        include_str!("../../../src/api/http/write/mod.rs"),
+        include_str!("../../../src/api/http/query/mod.rs"),
+        include_str!("../../../src/api/http/status/mod.rs"),
+        include_str!("../../../src/api/http/admin/mod.rs")
     );
     assert!(routes.contains(&format!(".route({path:?}, ")), "the server has no {path}");
 }

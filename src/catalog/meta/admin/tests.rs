@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
-use crate::env::{Clock, SeededRng, SimDisk, SystemClock};
 use crate::meta::{ClusterId, Init, META, MetaMachine};
-use crate::raft::{self, Bootstrap, Host, HostOptions};
+use metrolith_env::{Clock, SeededRng, SimDisk, SystemClock};
+use metrolith_raft::{Bootstrap, Host, HostOptions};
 
 #[test]
 fn node_is_removed_only_if_no_group_depends_on_it() {
@@ -33,7 +33,7 @@ fn node_is_removed_only_if_no_group_depends_on_it() {
 /// A cluster of node 1, whose only shard has no replica running.
 async fn cluster() -> (Host, Client) {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let metrics = raft::Metrics::register(&mut Default::default());
+    let metrics = metrolith_raft::Metrics::register(&mut Default::default());
     let (options, disk) = (HostOptions::new("/node", NodeId(1)), Arc::new(SimDisk::new(1)));
     let host = Host::open(options, disk, Arc::clone(&clock), Arc::new(SeededRng::new(3)), metrics).await.unwrap();
     let (machine, views) = MetaMachine::new();

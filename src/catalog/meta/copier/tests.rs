@@ -6,18 +6,18 @@ use object_store::memory::InMemory;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::env::SystemClock;
 use crate::meta::cluster::Node;
 use crate::meta::command::{Commit, Init};
 use crate::meta::machine::MetaMachine;
 use crate::meta::rebuild;
 use crate::meta::reply::Committed;
 use crate::meta::state::ClusterId;
-use crate::model::{BlockName, Epoch, NodeId, ShardId, TimeRange};
-use crate::raft::{ReplicaId, StateMachine};
 use crate::store::catalog::{AddFile, BlockTags, FileStats, TableSchema};
 use crate::store::faulty::{Fault, FaultyStore, StoreOp};
 use crate::store::layout::{self, DataFile, DirEncoding};
+use metrolith_env::SystemClock;
+use metrolith_model::{BlockName, Epoch, NodeId, ShardId, TimeRange};
+use metrolith_raft::{ReplicaId, StateMachine};
 
 const TENANTS: [&str; 2] = ["a", "b"];
 const APP: &str = "shard-1-0";

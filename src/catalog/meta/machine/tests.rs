@@ -8,10 +8,10 @@ use crate::meta::command::{Commit, Init, JoinDetails, RestoredTable};
 use crate::meta::recorded_time::RecordedTime;
 use crate::meta::shard_map::ShardMap;
 use crate::meta::state::{ClusterId, Table, TableTransaction};
-use crate::model::{Epoch, NodeId, ShardId, TenantId};
-use crate::raft::ReplicaId;
 use crate::store::catalog::TableSchema;
 use metrolith_fixtures::golden::{golden, golden_list, released};
+use metrolith_model::{Epoch, NodeId, ShardId, TenantId};
+use metrolith_raft::ReplicaId;
 
 fn entries() -> Vec<Bytes> {
     let tenant = |name| TenantId::new(name).unwrap();
@@ -193,10 +193,10 @@ fn restrictions_and_splits_survive_a_snapshot() {
     let json = br#"{"guards":{"logins":true}}"#;
     let entry = crate::meta::amendment::Amendment::SetRestrictions(json[..].into()).encode();
     machine.apply(9, &golden("meta_restrictions_1.bin", &entry).into());
-    let (map, tenant) = (ShardMap { shards: 12, ..views.current().shard_map }, crate::model::TenantId::anonymous());
+    let (map, tenant) = (ShardMap { shards: 12, ..views.current().shard_map }, metrolith_model::TenantId::anonymous());
     let home = map.with_width(&tenant, 1);
     let mut split = home.plan_split(home.home.unwrap(), 2).unwrap();
-    split.keep([0, 7, u32::MAX - 7].map(crate::model::ShardKey));
+    split.keep([0, 7, u32::MAX - 7].map(metrolith_model::ShardKey));
     let entry = crate::meta::amendment::Amendment::Split { epoch: map.epoch, tenant, split: split.into() }.encode();
     machine.apply(10, &golden("meta_split_1.bin", &entry).into());
     let (mut other, restored) = MetaMachine::new();

@@ -11,9 +11,9 @@ use super::{PlacementPlan, round_down_to_odd};
 use crate::meta::cluster::{Node, NodeStatus, shard_of_group};
 use crate::meta::command::Command;
 use crate::meta::state::State;
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, NodeId, ShardId};
-use crate::raft::{GroupId, ReplicaId};
+use metrolith_model::cold::CollectTree;
+use metrolith_model::{Epoch, NodeId, ShardId};
+use metrolith_raft::{GroupId, ReplicaId};
 
 /// Copies per shard given enough nodes: `replication`, rounded down to an odd number.
 pub fn desired(replication: u32) -> usize {

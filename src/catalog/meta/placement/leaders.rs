@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use super::PlacementPlan;
-use crate::model::NodeId;
-use crate::raft::{GroupId, ReplicaId};
+use metrolith_model::NodeId;
+use metrolith_raft::{GroupId, ReplicaId};
 
 impl PlacementPlan<'_> {
     /// Gives every group a preferred leader on a usable node, then balances them. Changes at most `max_changes` groups,

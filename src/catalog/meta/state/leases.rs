@@ -6,8 +6,8 @@
 
 use super::State;
 use crate::meta::reply::{MetaReply, Refusal};
-use crate::model::NodeId;
-use crate::model::cold::CollectTree;
+use metrolith_model::NodeId;
+use metrolith_model::cold::CollectTree;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {

@@ -15,15 +15,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::State;
-use crate::error::{Error, Kind};
 use crate::meta::cluster::{META, Node, NodeStatus, Placement, shard_group, shard_of_group};
 use crate::meta::command::{Init, JoinDetails};
 use crate::meta::protocol;
 use crate::meta::reply::{MetaReply, Refusal};
 use crate::meta::shard_map::ShardMap;
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, NodeId, TenantId};
-use crate::raft::{GroupId, GroupKind};
+use metrolith_model::cold::CollectTree;
+use metrolith_model::error::{Error, Kind};
+use metrolith_model::{Epoch, NodeId, TenantId};
+use metrolith_raft::{GroupId, GroupKind};
 
 /// Maximum number of shards per epoch.
 pub const SHARDS_MAX: u32 = 4096;

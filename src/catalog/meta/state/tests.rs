@@ -5,10 +5,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::meta::amendment::{Amendment, epoch_entry};
 use crate::meta::command::RestoredTable;
-use crate::model::{Epoch, NodeId};
-use crate::raft::ReplicaId;
 use crate::store::catalog::actions::commit_lines;
 use crate::store::catalog::{TableRules, TableSchema};
+use metrolith_model::{Epoch, NodeId};
+use metrolith_raft::ReplicaId;
 
 fn tenant(name: &str) -> TenantId {
     TenantId::new(name).unwrap()
@@ -151,7 +151,7 @@ fn forgets_the_flushes_of_a_retired_epoch_and_refuses_later_ones() {
     };
     assert_eq!(forget(&mut state), ["compact-a", "shard-1-0", "shard-2-0"], "the first epoch still has samples");
     for shard in 0..12 {
-        state.apply(Command::Emptied(crate::meta::shard_group(Epoch(1), crate::model::ShardId(shard))));
+        state.apply(Command::Emptied(crate::meta::shard_group(Epoch(1), metrolith_model::ShardId(shard))));
     }
     assert!(state.has_retired_flushes());
     assert_eq!(forget(&mut state), ["compact-a", "shard-2-0"]);
@@ -345,7 +345,7 @@ fn widths_survive_their_entry_and_a_snapshot_and_go_with_their_epoch() {
     assert_eq!(["a", "b", "c", "d"].map(|name| state.tenant_map(state.shard_map, &tenant(name)).width()), [1, 2, 4, 1]);
     assert_eq!(state.apply(Command::decode(&epoch_entry(Epoch(3), vec![alone(9)], None)).unwrap()), MetaReply::Done);
     (0..4).for_each(|shard| {
-        drop(state.apply(Command::Emptied(GroupId::of_shard(Epoch(2), crate::model::ShardId(shard)))))
+        drop(state.apply(Command::Emptied(GroupId::of_shard(Epoch(2), metrolith_model::ShardId(shard)))))
     });
     assert!(state.widths.is_empty());
 }

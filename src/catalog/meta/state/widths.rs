@@ -15,9 +15,9 @@ use crate::meta::protocol;
 use crate::meta::reply::{MetaReply, Refusal};
 use crate::meta::shard_map::{ShardMap, TenantMap, Widths};
 use crate::meta::split::{Split, Splits};
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, TenantId};
 use crate::store::Tables;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::{Epoch, TenantId};
 
 /// Up to so many tables, each gets the attention of a large one.
 const HANDFUL: usize = 22;

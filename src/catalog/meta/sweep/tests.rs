@@ -6,16 +6,16 @@ use bytes::Bytes;
 use object_store::path::Path;
 
 use super::*;
-use crate::env::{Clock, SystemClock};
 use crate::meta::cluster::Node;
 use crate::meta::command::{Command, Commit, Init, RestoredTable};
 use crate::meta::machine::MetaMachine;
 use crate::meta::rebuild;
 use crate::meta::state::ClusterId;
-use crate::model::{BlockName, Epoch, NodeId, ShardId, TimeRange};
-use crate::raft::{ReplicaId, StateMachine};
 use crate::store::catalog::{AddFile, BlockTags, FileStats, RemoveFile, TableSchema, foreign, write_version};
 use crate::store::layout::{self, DataFile, DirEncoding, TableDir, flush_app_id};
+use metrolith_env::{Clock, SystemClock};
+use metrolith_model::{BlockName, Epoch, NodeId, ShardId, TimeRange};
+use metrolith_raft::{ReplicaId, StateMachine};
 
 const GRACE: Duration = Duration::from_secs(24 * 3600);
 const DAY: i64 = 86_400_000;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard};
 
-use crate::env::StateFile;
+use metrolith_env::StateFile;
 
 /// The file that holds the [`ErasedDeletes`], as JSON.
 const ERASED_FILE: &str = "erased.json";

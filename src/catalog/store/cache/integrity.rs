@@ -15,7 +15,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 use super::{CACHE_PART_BYTES, CachePartKey, CachedStore, Requester, assemble, shared_error};
-use crate::block::{Damage, FileCache};
+use metrolith_storage::block::{Damage, FileCache};
 
 /// The part number under which a file's checksums are cached. No file is that long.
 const CHECKSUMS_PART: u64 = u64::MAX;
@@ -98,9 +98,11 @@ mod tests {
 
     use super::super::{CacheConfig, RemoteCaches};
     use super::*;
-    use crate::block::{self, BlockReader, BlockWriter, Scratch, SeriesInput, StoredFile, Version, WriterOptions};
-    use crate::model::{BlockName, Columns, Labels, TimeRange};
     use crate::store::Metrics;
+    use metrolith_model::{BlockName, Columns, Labels, TimeRange};
+    use metrolith_storage::block::{
+        self, BlockReader, BlockWriter, Scratch, SeriesInput, StoredFile, Version, WriterOptions,
+    };
 
     const VERSIONS: [Version; 2] = [Version::V1, Version::V2];
 

@@ -8,9 +8,9 @@ use proptest::strategy::ValueTree;
 
 use super::disk::ErasedDeletes;
 use super::*;
-use crate::env::work;
 use crate::store::faulty::{Fault, FaultyStore};
 use crate::store::fetch_stats::with_fetch_stats;
+use metrolith_env::work;
 
 const FILE: (u128, Requester) = (7, Requester::ThisNode);
 

@@ -13,8 +13,8 @@ use object_store::path::Path;
 
 use super::disk::{CacheDirectory, ErasedDeletes};
 use super::{CACHE_PART_BYTES, CachePartKey, CachedStore, MAX_FETCH_BYTES};
-use crate::env::work;
 use crate::store::Error;
+use metrolith_env::work;
 
 /// Marks the parts that were read. Parts may share a mark, which only keeps an unused one longer.
 pub(super) struct UseMarks(Box<[AtomicBool]>);

@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use super::tags::BlockTags;
-use crate::block;
-use crate::model::TimeRange;
-use crate::model::cold::{CollectTree, Tree};
-use crate::model::time::format_timestamp;
 use crate::store::layout::{DataFile, HOURLY, IMPORT_APP_PREFIX};
+use metrolith_model::TimeRange;
+use metrolith_model::cold::{CollectTree, Tree};
+use metrolith_model::time::format_timestamp;
+use metrolith_storage::block;
 
 /// The table's partition columns, in directory order.
 pub const PARTITION_COLUMNS: [&str; 3] = ["resolution", "kind", "date"];

@@ -13,11 +13,11 @@ use serde_json::Value;
 
 use super::actions::BlockTags;
 use super::delete::Delete;
-use crate::block::{
+use crate::store::layout;
+use metrolith_model::{BlockName, Matcher, TimeRange};
+use metrolith_storage::block::{
     self, BlockFooters, BlockReader, FileKind, FileRef, HashedBlock, OpenBlock, PieceCache, StoredFile, Version,
 };
-use crate::model::{BlockName, Matcher, TimeRange};
-use crate::store::layout;
 
 /// One Parquet file of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]

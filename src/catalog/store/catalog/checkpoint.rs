@@ -28,11 +28,11 @@ use serde::{Deserialize, Serialize};
 use super::actions::{ActionLine, Add, Format, MetaData, Protocol, Remove, Txn};
 use super::checksum;
 use super::snapshot::TableSnapshot;
-use crate::env::work;
-use crate::model::cold::CollectTree;
 use crate::store::bucket::Bucket;
 use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
+use metrolith_env::work;
+use metrolith_model::cold::CollectTree;
 
 /// A checkpoint is written each time a table's version is a multiple of this.
 pub const VERSION_INTERVAL: u64 = 50;

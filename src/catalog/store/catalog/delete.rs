@@ -11,10 +11,10 @@
 use std::collections::BTreeMap;
 
 use super::actions::{Add, BlockTags};
-use crate::model::cold::CollectTree;
-use crate::model::{Epoch, Matcher, TimeRange};
-use crate::promql::parse_selector;
 use crate::store::layout::DataFile;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::promql::parse_selector;
+use metrolith_model::{Epoch, Matcher, TimeRange};
 
 /// The value of the partition column `kind` for the file of a delete.
 pub const KIND: &str = "deletes";
@@ -108,7 +108,7 @@ impl Delete {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{BlockName, ShardId};
+    use metrolith_model::{BlockName, ShardId};
 
     fn delete() -> Delete {
         let selector = r#"{job=~"a\"|b"}"#;

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use super::actions::{Add, BlockTags, parse_row_count, partition_values};
 use super::block_entry::{Block, BlockFile};
 use super::delete::Delete;
-use crate::model::BlockName;
 use crate::store::layout::{self, DataFile, TableDir};
+use metrolith_model::BlockName;
 
 /// A block's resolution and name.
 type BlockKey = (String, BlockName);

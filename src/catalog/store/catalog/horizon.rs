@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 use super::actions::{ActionLine, BlockTags};
 use super::delete::Delete;
 use super::snapshot::{TableSnapshot, is_flush_or_compaction};
-use crate::model::TenantId;
-use crate::model::cold::CollectTree;
+use metrolith_model::TenantId;
+use metrolith_model::cold::CollectTree;
 
 /// An upper bound on the sample timestamps in one version of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::horizon::Horizon;
-use crate::env::{Disk, DiskFile, StateFile};
-use crate::model::TenantId;
+use metrolith_env::{Disk, DiskFile, StateFile};
+use metrolith_model::TenantId;
 
 /// The start of the file, including the format version.
 const HEADER: &str = "metrolith horizons 1";
@@ -138,7 +138,7 @@ fn decode_line(line: &str) -> Option<(TenantId, Horizon)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::SimDisk;
+    use metrolith_env::SimDisk;
     use metrolith_fixtures::golden::golden;
 
     const DIR: &str = "/data";

@@ -15,10 +15,10 @@ use super::delete::Delete;
 use super::files::LiveFiles;
 use super::foreign::ForeignCommit;
 use super::log;
-use crate::model::cold::{ColdSort, CollectTree};
-use crate::model::{TenantId, TimeRange};
 use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
+use metrolith_model::cold::{ColdSort, CollectTree};
+use metrolith_model::{TenantId, TimeRange};
 
 /// How long the tombstone (`remove` action) of a file is kept, in milliseconds. The sweep reads the removal time from
 /// the tombstone, so this must be at least the largest allowed `store.gc_age`.

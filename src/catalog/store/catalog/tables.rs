@@ -22,12 +22,12 @@ use super::horizon::{Horizon, Horizons};
 use super::snapshot::TableSnapshot;
 use super::uncompared::Uncompared;
 use super::{checkpoint, foreign, log};
-use crate::model::TenantId;
-use crate::model::cold::ColdSort;
 use crate::store::bucket::Bucket;
 use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
 use crate::store::metrics::Metrics;
+use metrolith_model::TenantId;
+use metrolith_model::cold::ColdSort;
 
 /// Maximum number of log entries fetched concurrently.
 const MAX_CONCURRENT_FETCHES: usize = 16;

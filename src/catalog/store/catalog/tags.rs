@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::cold::{CollectTree, Tree};
-use crate::model::{BlockName, Epoch, ShardId, TimeRange};
+use metrolith_model::cold::{CollectTree, Tree};
+use metrolith_model::{BlockName, Epoch, ShardId, TimeRange};
 
 /// Block metadata stored with each file's `add` action, so that planning need not open the file.
 #[derive(Debug, Clone, PartialEq, Eq)]

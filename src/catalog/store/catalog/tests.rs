@@ -8,12 +8,12 @@ use object_store::memory::InMemory;
 use proptest::prelude::*;
 
 use super::*;
-use crate::error::{HasKind, Kind};
-use crate::model::{BlockName, Epoch, ShardId, TenantId, TimeRange};
 use crate::store::faulty::{Fault, FaultyStore, StoreOp};
 use crate::store::layout::{self, DataFile, DirEncoding, TableDir};
 use crate::store::metrics::Metrics;
 use crate::store::{Bucket, Error};
+use metrolith_model::error::{HasKind, Kind};
+use metrolith_model::{BlockName, Epoch, ShardId, TenantId, TimeRange};
 
 const HOUR: i64 = 3_600_000;
 const START: i64 = 1_700_006_400_000;

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 use super::history::RETENTION_CHANGED;
 use super::{TableSnapshot, Tables};
-use crate::problems::Problem;
-use crate::problems::kinds::TABLE_UNREADABLE;
 use crate::store::layout::{self, TableDir};
 use crate::store::{Bucket, Error, Metrics};
+use metrolith_env::problems::Problem;
+use metrolith_env::problems::kinds::TABLE_UNREADABLE;
 
 #[derive(Debug, Default)]
 pub struct TableTroubles {

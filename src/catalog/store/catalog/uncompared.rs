@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::TenantId;
+use metrolith_model::TenantId;
 
 pub enum Uncompared {
     /// The bucket's tables are not listed yet, so any tenant may have one.

@@ -13,8 +13,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::{Variables, failure};
-use crate::config::aws::{AwsKeys, Profile, check_named_role};
-use crate::env::work::run_blocking;
+use metrolith_config::aws::{AwsKeys, Profile, check_named_role};
+use metrolith_env::work::run_blocking;
 
 const REREAD_INTERVAL: Duration = Duration::from_secs(5);
 const REMEDY: &str = "put its keys into the environment: aws configure export-credentials --format env";

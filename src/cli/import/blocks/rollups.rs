@@ -9,16 +9,16 @@ use reqwest::Method;
 use serde::Deserialize;
 
 use super::BlockUploader;
-use crate::block::rollup_line::with_hours;
-use crate::block::{BlockWriter, RollupSeries, Scratch, SeriesInput, order};
-use crate::ingest::import::{StoredHours, StoredRequest};
-use crate::model::cold::ColdSort;
-use crate::model::hours::{self, Summary, TAIL_MS, whole_hours};
-use crate::model::labels::series_hash;
-use crate::model::time::DAY_MS;
-use crate::model::{Columns, TimeRange};
-use crate::store::layout::HOURLY;
-use crate::transfer::tsdb::merge_samples;
+use metrolith_catalog::store::layout::HOURLY;
+use metrolith_ingest::import::{StoredHours, StoredRequest};
+use metrolith_model::cold::ColdSort;
+use metrolith_model::hours::{self, Summary, TAIL_MS, whole_hours};
+use metrolith_model::labels::series_hash;
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{Columns, TimeRange};
+use metrolith_storage::block::rollup_line::with_hours;
+use metrolith_storage::block::{BlockWriter, RollupSeries, Scratch, SeriesInput, order};
+use metrolith_transfer::tsdb::merge_samples;
 
 /// The buffer is uploaded once it takes about this much memory. No file of a block is larger.
 const MAX_BUFFER_BYTES: usize = 256 << 20;

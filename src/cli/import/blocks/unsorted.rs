@@ -5,11 +5,11 @@
 //! *Not here:* the order (`block::order`).
 
 use super::BlockUploader;
-use crate::block::order;
-use crate::model::Labels;
-use crate::model::cold::ColdSort;
-use crate::query::lookups::export::scan::WholeSeries;
-use crate::transfer::tsdb::merge_samples;
+use metrolith_model::Labels;
+use metrolith_model::cold::ColdSort;
+use metrolith_query::lookups::export::scan::WholeSeries;
+use metrolith_storage::block::order;
+use metrolith_transfer::tsdb::merge_samples;
 
 const MAX_BUFFER_BYTES: usize = 64 << 20;
 

@@ -12,16 +12,16 @@ use reqwest::Method;
 
 use super::Renaming;
 use super::successor::{MARGIN_MS, compare};
-use crate::block::RollupSeries;
-use crate::block::rollup_line::with_hours;
 use crate::cli::import::blocks::{BlockUploader, ImportCounts};
 use crate::cli::import::retention::Retention;
-use crate::ingest::import::NewNames;
-use crate::model::labels::Quoted;
-use crate::model::matcher::all_match;
-use crate::model::regexp::MAX_PATTERN_BYTES;
-use crate::model::{Columns, Exemplar, Labels, Matcher, TimeRange};
-use crate::query::lookups::export::scan::WholeSeries;
+use metrolith_ingest::import::NewNames;
+use metrolith_model::labels::Quoted;
+use metrolith_model::matcher::all_match;
+use metrolith_model::regexp::MAX_PATTERN_BYTES;
+use metrolith_model::{Columns, Exemplar, Labels, Matcher, TimeRange};
+use metrolith_query::lookups::export::scan::WholeSeries;
+use metrolith_storage::block::RollupSeries;
+use metrolith_storage::block::rollup_line::with_hours;
 
 /// One request reads the new series of a batch.
 const BATCH_SERIES: usize = 2048;

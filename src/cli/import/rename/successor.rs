@@ -9,8 +9,8 @@
 //!
 //! *Not here:* reading the series (`pass`).
 
-use crate::model::time::{HOUR_MS, LOOKBACK_MS};
-use crate::model::{Columns, Histogram, ResetHint, TimeRange, is_stale};
+use metrolith_model::time::{HOUR_MS, LOOKBACK_MS};
+use metrolith_model::{Columns, Histogram, ResetHint, TimeRange, is_stale};
 
 /// How much of both series around a period tells whether the successor is current at its ends.
 pub(super) const MARGIN_MS: i64 = HOUR_MS;
@@ -70,8 +70,8 @@ fn is_same((a, i): (&Columns, usize), (b, j): (&Columns, usize)) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::stale_nan;
-    use crate::transfer::tsdb::merge_samples;
+    use metrolith_model::stale_nan;
+    use metrolith_transfer::tsdb::merge_samples;
 
     const MINUTE: i64 = 60_000;
 

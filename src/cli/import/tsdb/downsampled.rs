@@ -13,11 +13,11 @@ use anyhow::{Context, ensure};
 use super::{BlockSource, MAX_PERIODS};
 use crate::cli::import::blocks::BlockUploader;
 use crate::cli::import::source::{ImportSource, SourceSummary, id_of};
-use crate::model::cold::CollectTree;
-use crate::model::time::{DAY_MS, HOUR_MS};
-use crate::model::{Labels, TimeRange};
-use crate::store::layout::date_of;
-use crate::transfer::tsdb::{DownsampledBlock, read_rollups};
+use metrolith_catalog::store::layout::date_of;
+use metrolith_model::cold::CollectTree;
+use metrolith_model::time::{DAY_MS, HOUR_MS};
+use metrolith_model::{Labels, TimeRange};
+use metrolith_transfer::tsdb::{DownsampledBlock, read_rollups};
 
 pub(super) struct DownsampledSource<'a> {
     days: TimeRange,

@@ -8,9 +8,9 @@ use super::{copy_series, passes};
 use crate::cli::import::blocks::BlockUploader;
 use crate::cli::import::naming::Naming;
 use crate::cli::import::source::{EachSeries, ImportSource, SourceSummary, Tally, id_of};
-use crate::model::TimeRange;
-use crate::transfer::Series;
-use crate::transfer::tsdb::{HeadFiles, Subset, TsdbHead};
+use metrolith_model::TimeRange;
+use metrolith_transfer::Series;
+use metrolith_transfer::tsdb::{HeadFiles, Subset, TsdbHead};
 
 const MAX_EXAMPLES: usize = 5;
 

@@ -9,9 +9,8 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cli::import::blocks::BlockUploader;
-use crate::model::Labels;
-use crate::transfer;
-use crate::transfer::tsdb::Subset;
+use metrolith_model::Labels;
+use metrolith_transfer::tsdb::Subset;
 
 /// Each pass reads the index or the log again. If this many are too few, the node is full.
 const MAX_PASSES: usize = 64;
@@ -47,7 +46,7 @@ fn run(attempt: &mut dyn FnMut(usize) -> anyhow::Result<()>) -> anyhow::Result<(
 
 /// Whether a reader has been refused memory.
 pub(in crate::cli::import) fn is_refused(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<transfer::Error>().is_some_and(transfer::Error::is_shortage)
+    error.downcast_ref::<metrolith_transfer::Error>().is_some_and(metrolith_transfer::Error::is_shortage)
 }
 
 /// Whether the series' hash, behind a leading 1, begins with the bits of `pass`.
@@ -69,7 +68,7 @@ mod tests {
                 let taken =
                     Vec::from_iter((0..500_u32).filter(|n| is_in(pass, &Labels::from_pairs([("n", n.to_string())]))));
                 if taken.len() > room {
-                    return Err(transfer::Error::io("read", kind.into()).into());
+                    return Err(metrolith_transfer::Error::io("read", kind.into()).into());
                 }
                 seen.extend(taken);
                 Ok(())

@@ -9,9 +9,9 @@ use anyhow::Context;
 use super::{BlockSource, EachSeries, copy_series};
 use crate::cli::import::blocks::BlockUploader;
 use crate::cli::import::source::{ImportSource, SourceSummary, id_of};
-use crate::model::TimeRange;
-use crate::transfer::Series;
-use crate::transfer::tsdb::Coverage;
+use metrolith_model::TimeRange;
+use metrolith_transfer::Series;
+use metrolith_transfer::tsdb::Coverage;
 
 pub(super) struct GapSource<'a> {
     pub standby: BlockSource<'a>,

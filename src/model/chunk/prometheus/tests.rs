@@ -203,7 +203,7 @@ fn histogram_chunks_are_cut_at_possible_resets() {
     };
     let (one, two) = ([Span { offset: 0, length: 1 }], [Span { offset: 0, length: 2 }]);
     use ResetHint::{Gauge, NotReset, Reset, Unknown};
-    let stale = crate::model::stale_nan();
+    let stale = crate::stale_nan();
     let samples = [
         h(Unknown, &one, 1.0),
         h(NotReset, &one, 2.0),

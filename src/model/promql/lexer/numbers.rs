@@ -5,7 +5,7 @@
 //! *Not here:* values (`promql::literal`).
 
 use super::{LexResult, Lexer, is_alphanumeric};
-use crate::model::labels::Quoted;
+use crate::labels::Quoted;
 use crate::promql::token::TokenKind;
 
 impl Lexer<'_> {

@@ -24,7 +24,7 @@ use super::lexer::Lexer;
 use super::operator::BinaryOp;
 use super::position::Span;
 use super::token::{Token, TokenKind};
-use crate::model::{Labels, Matcher};
+use crate::{Labels, Matcher};
 
 mod duration;
 mod expression;

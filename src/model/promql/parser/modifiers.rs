@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::{Parser, SyntaxContext};
-use crate::model::labels::quote_bytes;
+use crate::labels::quote_bytes;
 use crate::promql::ast::{Cardinality, Matching};
 use crate::promql::error::RawParseError;
 use crate::promql::literal::unquote;

@@ -104,8 +104,7 @@ impl Parser<'_> {
         };
         let seconds = if negative { -value } else { value };
         if !seconds.is_finite() || seconds >= i64::MAX as f64 || seconds <= i64::MIN as f64 {
-            let text =
-                if seconds.is_finite() { format!("{seconds:.6}") } else { crate::model::number::format_f(seconds) };
+            let text = if seconds.is_finite() { format!("{seconds:.6}") } else { crate::number::format_f(seconds) };
             return Err(RawParseError::new(operand, format!("timestamp out of bounds for @ modifier: {text}")));
         }
         Ok(At::Time((seconds * 1000.).round() as i64))

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use super::{PATTERN_BYTES, Parser, SyntaxContext};
-use crate::model::regexp::{check_length, working_bytes};
-use crate::model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher};
 use crate::promql::ast::{Expr, ExprId, Shift, VectorSelector};
 use crate::promql::error::RawParseError;
 use crate::promql::operator::BinaryOp;
 use crate::promql::token::{Token, TokenKind};
+use crate::regexp::{check_length, working_bytes};
+use crate::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher};
 
 const MATCHING: &str = "label matching";
 const MATCHER: SyntaxContext = SyntaxContext { construct: MATCHING, expected: "identifier or \"}\"" };

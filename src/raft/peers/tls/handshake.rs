@@ -23,7 +23,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use super::keys::{Configs, verify_name};
 use super::{PeerConnection, Tls, secret};
 use crate::peers::CONNECT_TIMEOUT;
-use crate::tls::advice::describe_error;
+use metrolith_env::tls::advice::describe_error;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent incoming handshakes; further connections wait. The limit is high because a client that
@@ -154,7 +154,7 @@ impl Tls {
 }
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
-    let tcp = timeout(CONNECT_TIMEOUT, crate::env::names::connect(address)).await??;
+    let tcp = timeout(CONNECT_TIMEOUT, metrolith_env::names::connect(address)).await??;
     tcp.set_nodelay(true)?;
     Ok(tcp)
 }

@@ -19,11 +19,11 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, ServerConfig};
 
 use super::validity::Validity;
-use crate::config::GrpcTls;
-use crate::env::Clock;
-use crate::error::{HasKind, Kind};
-use crate::tls::advice::describe_error;
-use crate::tls::pem;
+use metrolith_config::GrpcTls;
+use metrolith_env::Clock;
+use metrolith_env::tls::advice::describe_error;
+use metrolith_env::tls::pem;
+use metrolith_model::error::{HasKind, Kind};
 
 /// The ALPN id of HTTP/2, which third-party clients require.
 pub(super) const HTTP_2: &[u8] = b"h2";
@@ -185,7 +185,7 @@ mod tests {
     use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
     use super::*;
-    use crate::env::SystemClock;
+    use metrolith_env::SystemClock;
 
     #[test]
     fn a_certificate_must_be_valid_for_both_ends_of_a_connection() {

@@ -14,8 +14,8 @@ use super::super::rows::{Row, Value};
 use super::super::run::{Run, samples_in};
 use super::super::sender::Sender;
 use super::{destination, response};
-use crate::env::rng::{random_u64, seed_thread};
-use crate::model::SampleRow;
+use metrolith_env::rng::{random_u64, seed_thread};
+use metrolith_model::SampleRow;
 
 /// Like Prometheus, it takes the newest sample of a series again, and answers 400 to an older one.
 #[derive(Default)]

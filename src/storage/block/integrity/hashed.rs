@@ -20,7 +20,7 @@ use super::checksums::Checksums;
 use super::copies::{Copies, FileCache, Origin};
 use super::stored::{StoredFile, StoredName};
 use crate::block::{Error, Result};
-use crate::model::BlockName;
+use metrolith_model::BlockName;
 
 /// A pass holds up to `CONCURRENT_READS` × `READ_BYTES`, and a query may run one for each block that it is opening.
 const READ_BYTES: u64 = 512 << 10;

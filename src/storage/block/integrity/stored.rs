@@ -13,7 +13,7 @@ use object_store::path::Path;
 use super::hashed::HashedBlock;
 use crate::block::read::fetch::FileRef;
 use crate::block::schema::{FileKind, VERSION};
-use crate::model::BlockName;
+use metrolith_model::BlockName;
 
 /// Precedes the hash in the stored name of a version 2 block.
 const V2_MARK: &str = "-v2";

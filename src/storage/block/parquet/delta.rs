@@ -6,8 +6,8 @@
 //!
 //! Spec: parquet-format, Encodings.md, "Delta Encoding". The crate's generic decoder is three times slower.
 
-use crate::codec::{take_varint, unzigzag};
-use crate::model::unpack::{Sums, sum_of_64, unpack};
+use metrolith_model::codec::{take_varint, unzigzag};
+use metrolith_model::unpack::{Sums, sum_of_64, unpack};
 
 /// Largest miniblock accepted; the `parquet` crate writes 64 values.
 const MAX_MINIBLOCK: usize = 1024;

@@ -21,7 +21,7 @@ use parquet::schema::types::ColumnDescPtr;
 
 use super::page_compressor::PageCompressor;
 use crate::block::write::encoding::RowGroup;
-use crate::codec::put_varint;
+use metrolith_model::codec::put_varint;
 
 /// Repetition levels.
 const NEW_ROW: u8 = 0;

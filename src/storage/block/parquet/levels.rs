@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use crate::codec::{read_varint, take_varint};
+use metrolith_model::codec::{read_varint, take_varint};
 
 /// The definition levels of a null list, a null element and a value; `None` where the column's type rules that case
 /// out. Empty lists have no level here, because they are never written.

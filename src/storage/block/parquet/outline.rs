@@ -18,8 +18,8 @@ use parquet::file::metadata::{
 use parquet::file::statistics::Statistics;
 
 use super::thrift;
-use crate::chunk::bits::{push_zigzag, take_zigzag};
-use crate::model::TimeRange;
+use metrolith_model::TimeRange;
+use metrolith_model::chunk::bits::{push_zigzag, take_zigzag};
 
 /// A shorter footer arrives with the first read of its file, so storing its outline would only take space.
 const MIN_OUTLINED_BYTES: usize = 16 << 10;

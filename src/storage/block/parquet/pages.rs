@@ -18,7 +18,7 @@ use super::levels::{ListRow, ListRows, ListShape};
 use super::page_buffer::{DELTA_BINARY_PACKED, MAX_RETAINED_BYTES, PLAIN, RLE, is_compressed, with_page};
 use super::sparse::SparseFile;
 use crate::block::read::fetch::OpenFile;
-use crate::model::decimal::Decimal;
+use metrolith_model::decimal::Decimal;
 
 /// The list columns that this module decodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

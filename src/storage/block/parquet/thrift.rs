@@ -10,7 +10,7 @@
 
 use std::ops::Range;
 
-use crate::codec::{take_varint, unzigzag};
+use metrolith_model::codec::{take_varint, unzigzag};
 
 /// Deepest nesting of structs and lists.
 const MAX_DEPTH: u32 = 16;

@@ -12,7 +12,7 @@ use super::id_runs::IdRuns;
 use crate::block::Result;
 use crate::block::schema::promoted_column;
 use crate::block::series::read_map;
-use crate::model::{METRIC_NAME, Matcher};
+use metrolith_model::{METRIC_NAME, Matcher};
 
 /// The series of a series `file` that match. There must be a matcher, and all must reject the empty value.
 pub(super) async fn filter(file: &OpenFile, matchers: &[Matcher]) -> Result<IdRuns> {

@@ -6,7 +6,7 @@
 
 use super::timeline_view::{TimelineView, read_timelines};
 use crate::block::{OpenBlock, Result, SeriesRow};
-use crate::model::{Matcher, TimeRange};
+use metrolith_model::{Matcher, TimeRange};
 
 /// A longer pause between two samples ends a span. PromQL's default lookback bridges the others.
 const MAX_GAP_MS: i64 = 300_000;

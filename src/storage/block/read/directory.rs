@@ -13,8 +13,8 @@
 use super::pieces::Piece;
 use crate::block::parquet::columns::{Column, ColumnReader, Integers};
 use crate::block::schema::FileKind;
-use crate::model::TimeRange;
-use crate::model::decimal::Decimal;
+use metrolith_model::TimeRange;
+use metrolith_model::decimal::Decimal;
 
 /// The scalar columns of a row group.
 #[derive(Debug)]

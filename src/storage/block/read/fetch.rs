@@ -29,8 +29,8 @@ use crate::block::parquet::size_checks;
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::FileKind;
 use crate::block::{Error, Result};
-use crate::model::TimeRange;
-use crate::model::work_limit;
+use metrolith_model::TimeRange;
+use metrolith_model::work_limit;
 
 /// Rows per record batch.
 const BATCH_ROWS: usize = 1024;

@@ -14,9 +14,9 @@ use smallvec::SmallVec;
 use super::id_runs::IdRuns;
 use super::pieces::Piece;
 use crate::block::parquet::columns::{Column, ColumnReader, Integers, NULL, Texts, Values};
-use crate::model::labels::{series_hash_seeded, tenant_seed};
-use crate::model::work_limit;
-use crate::model::{Labels, METRIC_NAME, Matcher, SeriesHashes, ShardKey, TimeRange};
+use metrolith_model::labels::{series_hash_seeded, tenant_seed};
+use metrolith_model::work_limit;
+use metrolith_model::{Labels, METRIC_NAME, Matcher, SeriesHashes, ShardKey, TimeRange};
 
 /// Some series of a block. A *row* is a position in the group.
 pub(crate) struct SeriesGroup {

@@ -15,7 +15,7 @@ use super::pieces::Piece;
 use super::postings::Postings;
 use super::select::AllocationCheck;
 use crate::block::Result;
-use crate::model::{Matcher, TimeRange};
+use metrolith_model::{Matcher, TimeRange};
 
 /// A larger answer is passed on in parts, and not cached.
 const MAX_HELD_BYTES: usize = 16 << 20;

@@ -26,7 +26,7 @@ use super::tombstones::{SeriesFilter, Tombstones};
 use crate::block::integrity::stored::{StoredFile, StoredKind};
 use crate::block::schema::FileKind;
 use crate::block::{Result, exemplars};
-use crate::model::{Exemplar, Labels, Matcher, SampleSelection, TimeRange};
+use metrolith_model::{Exemplar, Labels, Matcher, SampleSelection, TimeRange};
 
 /// The footers of all files of a block.
 pub struct BlockFooters(Vec<Arc<Footer>>);

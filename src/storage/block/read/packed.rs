@@ -24,9 +24,9 @@ use super::timeline_view::PackedTimelines;
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::FileKind;
 use crate::block::{CountsPage, Result};
-use crate::model::histogram::runs::HistogramRuns;
-use crate::model::work_limit;
-use crate::model::{Columns, Labels, TimeRange, TimeRanges};
+use metrolith_model::histogram::runs::HistogramRuns;
+use metrolith_model::work_limit;
+use metrolith_model::{Columns, Labels, TimeRange, TimeRanges};
 
 /// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.
 const MIN_BATCH_SERIES: usize = 8;
@@ -311,7 +311,7 @@ fn split_heavy_batches(starts: &[usize], series_bytes: &[usize], max_bytes: usiz
 #[derive(Clone)]
 pub struct PackedSeries {
     pub labels: Labels,
-    /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
+    /// [`series_hash`](metrolith_model::labels::series_hash) of tenant and labels.
     pub hash: u64,
     /// A time range that contains all of the series' samples.
     pub span: TimeRange,

@@ -29,10 +29,10 @@ use crate::block::hours::{Field, Form, List, PAGE_ROWS};
 use crate::block::parquet::pages::{ListColumn, ListKind, RowValues};
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::HOUR_TIMELINE_COLUMNS;
-use crate::model::decimal::Decimal;
-use crate::model::hours::{Aggregates, Summary};
-use crate::model::spread::{STEPS, Spread};
-use crate::model::{Columns, Labels, SampleSelection, TimeRange, TimeRanges};
+use metrolith_model::decimal::Decimal;
+use metrolith_model::hours::{Aggregates, Summary};
+use metrolith_model::spread::{STEPS, Spread};
+use metrolith_model::{Columns, Labels, SampleSelection, TimeRange, TimeRanges};
 
 /// A batch of striped rows takes a few from each page, which spreads the cost of finding it.
 const MAX_BATCH_ROWS: usize = 2 * PAGE_ROWS;

@@ -15,7 +15,7 @@ use object_store::path::Path;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::model::Matcher;
+use metrolith_model::Matcher;
 
 /// The memory of an entry besides its piece and the detail of its key.
 const ENTRY_BYTES: usize = 256;

@@ -23,9 +23,9 @@ use crate::block::Result;
 use crate::block::parquet::columns::{Column, ColumnReader, Integers, Texts};
 use crate::block::write::index_encoder::GROUP_ROWS;
 use crate::block::write::postings_writer::{HEADER_KEY, LabelPair, PostingsHeader};
-use crate::model::Matcher;
-use crate::model::regexp::Pattern;
-use crate::model::work_limit;
+use metrolith_model::Matcher;
+use metrolith_model::regexp::Pattern;
+use metrolith_model::work_limit;
 
 /// A matcher is cheap if it needs at most this many row groups of each segment.
 const CHEAP_GROUPS: usize = 2;

@@ -6,7 +6,7 @@ use super::id_runs::IdRuns;
 use super::open::OpenBlock;
 use super::postings::Postings;
 use crate::block::Result;
-use crate::model::TimeRange;
+use metrolith_model::TimeRange;
 
 impl OpenBlock {
     /// Loads the postings, and the metadata of the timelines. Nearly every read needs some of both.

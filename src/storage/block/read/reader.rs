@@ -20,13 +20,13 @@ use super::select::AllocationCheck;
 use super::selector::SeriesRow;
 use crate::block::integrity::stored::StoredFile;
 use crate::block::{HourSelection, PackedHours, Result, RollupSeries, SeriesUsage};
-use crate::model::{Columns, Exemplar, Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
+use metrolith_model::{Columns, Exemplar, Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
 
 /// A series with its samples.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BlockSeries {
     pub labels: Labels,
-    /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
+    /// [`series_hash`](metrolith_model::labels::series_hash) of tenant and labels.
     pub hash: u64,
     /// The samples in time order.
     pub samples: Columns,

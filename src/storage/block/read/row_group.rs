@@ -26,8 +26,8 @@ use crate::block::histograms::{HistogramColumn, HistogramList, SeriesHistograms}
 use crate::block::parquet::pages::{ListColumn, ListKind, RowValues};
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::FileKind;
-use crate::model::decimal::Decimal;
-use crate::model::{Columns, STALE_NAN_BITS};
+use metrolith_model::decimal::Decimal;
+use metrolith_model::{Columns, STALE_NAN_BITS};
 
 /// The decoded samples of a series. Float rows keep a reference to their shared timeline, so that timestamps are
 /// copied only once, into the caller's buffer.

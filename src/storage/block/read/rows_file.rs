@@ -14,7 +14,7 @@ use super::pieces::{Piece, PieceKey, are_few};
 use crate::block::Result;
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::FileKind;
-use crate::model::TimeRange;
+use metrolith_model::TimeRange;
 
 /// A file that has one row per series and slice.
 pub(crate) struct RowsFile {

@@ -15,7 +15,7 @@ use super::rows_file::RowsFile;
 use super::timeline_view::{PackedTimelines, WantedTimes};
 use crate::block::Result;
 use crate::block::schema::FileKind;
-use crate::model::SampleSelection;
+use metrolith_model::SampleSelection;
 
 /// A selection keeps as many bytes of decoded timelines as it has of encoded values, and at least this many.
 const MIN_DECODED_TIMELINE_BYTES: usize = 64 << 10;

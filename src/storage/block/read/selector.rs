@@ -20,8 +20,8 @@ use super::select::AllocationCheck;
 use super::series_file::{self, GroupVisitor};
 use super::tombstones::HiddenRows;
 use crate::block::Result;
-use crate::model::regexp::Pattern;
-use crate::model::{Labels, Matcher, SeriesHashes, TimeRange, TimeRanges};
+use metrolith_model::regexp::Pattern;
+use metrolith_model::{Labels, Matcher, SeriesHashes, TimeRange, TimeRanges};
 
 /// The labels of so many series are built before their memory is charged.
 const ROWS_PER_ADMISSION: usize = 64;

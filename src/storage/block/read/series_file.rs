@@ -16,7 +16,7 @@ use super::pieces::{PieceKey, are_few};
 use crate::block::Result;
 use crate::block::parquet::sparse::SparseFile;
 use crate::block::schema::TENANT_KEY;
-use crate::model::TimeRange;
+use metrolith_model::TimeRange;
 
 const MAX_GROUP_ROWS: u32 = 8192;
 

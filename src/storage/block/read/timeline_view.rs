@@ -17,7 +17,7 @@ use super::fetch::OpenFile;
 use super::select::AllocationCheck;
 use super::timeline_pages::{TimelinePages, required};
 use crate::block::Result;
-use crate::model::SampleSelection;
+use metrolith_model::SampleSelection;
 
 /// A cache has room for this many times the pages of a batch, because threads decode neighbouring batches at once.
 const CACHED_BATCHES: usize = 3;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::id_runs::IdRuns;
 use super::index::SeriesGroup;
-use crate::model::{Labels, Matcher, TimeRange, TimeRanges};
+use metrolith_model::{Labels, Matcher, TimeRange, TimeRanges};
 
 pub(super) type SeriesFilter = Arc<dyn Fn(&Labels) -> bool + Send + Sync>;
 

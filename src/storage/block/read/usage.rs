@@ -6,7 +6,7 @@ use super::open::OpenBlock;
 use super::rows_file::RowsFile;
 use super::timeline_view::read_timelines;
 use crate::block::Result;
-use crate::model::TimeRange;
+use metrolith_model::TimeRange;
 
 /// Row groups whose rows are in memory at once.
 const GROUPS_PER_FETCH: usize = 32;

@@ -3,8 +3,8 @@
 use super::*;
 use crate::block::write::options::WriterLimits;
 use crate::block::write::sink::FileFactory;
-use crate::env::SimDisk;
-use crate::model::hours::summarise;
+use metrolith_env::SimDisk;
+use metrolith_model::hours::summarise;
 
 fn limits() -> WriterLimits {
     WriterLimits::new(Version::V2, 64 << 20)

@@ -4,7 +4,7 @@ use ::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 
 use super::*;
 use crate::block::write::encoding::{new_arrow_file, properties};
-use crate::model::{ReadWindows, SampleSelection};
+use metrolith_model::{ReadWindows, SampleSelection};
 
 /// Series with five hours of samples, whose buckets are numerous enough to end pages early.
 fn latencies(count: i64) -> Vec<Series> {

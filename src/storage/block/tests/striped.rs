@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
-use crate::model::hours::{Aggregates, summarise};
+use metrolith_model::hours::{Aggregates, summarise};
 
 async fn written(series: &[Series], version: Version) -> BlockReader {
     let options = WriterOptions { page_rows: 8, slice_ms: 240 * HOUR, ..options() };

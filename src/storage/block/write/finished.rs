@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::spool::Spool;
 use crate::block::{FileKind, StoredKind, Version};
-use crate::model::{BlockName, ShardKey};
+use metrolith_model::{BlockName, ShardKey};
 
 /// The bytes that are read at a time to hash a file.
 const HASH_PART_BYTES: usize = 256 << 10;

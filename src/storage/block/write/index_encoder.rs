@@ -21,7 +21,7 @@ use super::postings_writer::{PostingsLimits, PostingsWriter};
 use crate::block::FileBounds;
 use crate::block::schema::{FileKind, TENANT_KEY, file_schema};
 use crate::block::series::{self, SeriesFileRow};
-use crate::model::{Labels, ShardKey};
+use metrolith_model::{Labels, ShardKey};
 
 /// Rows per row group of a series file of version 2. A block with a single group needs no postings.
 pub(in crate::block) const GROUP_ROWS: usize = 1024;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use crate::block::Version;
 use crate::block::parquet::page_compressor::Effort;
 use crate::block::schema::{DEFAULT_PROMOTED, check_promoted};
-use crate::model::time::{DAY_MS, WINDOW_MS};
-use crate::model::{BlockName, TenantId};
+use metrolith_model::time::{DAY_MS, WINDOW_MS};
+use metrolith_model::{BlockName, TenantId};
 
 /// A block of a day or more is kept for years, which is worth 2 % less space for a fifth more time.
 const LASTING_LEVEL: i32 = 6;

@@ -25,8 +25,8 @@ use parquet::schema::types::ColumnPath;
 use serde::{Deserialize, Serialize};
 
 use crate::block::schema::list;
-use crate::model::Labels;
-use crate::model::labels::LabelIter;
+use metrolith_model::Labels;
+use metrolith_model::labels::LabelIter;
 
 /// Key of the [`PostingsHeader`], as JSON, in the file's metadata.
 pub(in crate::block) const HEADER_KEY: &str = "metrolith.postings";

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
-use crate::env::{Disk, DiskFile};
+use metrolith_env::{Disk, DiskFile};
 
 const FILE_SUFFIX: &str = ".spool";
 
@@ -180,7 +180,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::env::{SimDisk, SystemDisk};
+    use metrolith_env::{SimDisk, SystemDisk};
 
     fn open(disk: &SimDisk) -> Scratch {
         Scratch::open(Arc::new(disk.clone()), "scratch".into()).unwrap().with_budget(10 * BUFFER_DIVISOR)

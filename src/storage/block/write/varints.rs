@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use parquet::errors::{ParquetError, Result};
 
-use crate::chunk::bits::{push_varint, push_zigzag, take_varint, take_zigzag};
+use metrolith_model::chunk::bits::{push_varint, push_zigzag, take_varint, take_zigzag};
 
 /// One packed list per row.
 #[derive(Default)]
@@ -56,7 +56,7 @@ pub(in crate::block) fn pack(list: &[i64], out: &mut Vec<u8>) {
 
 /// Appends the integers of one packed list to `out`.
 pub(in crate::block) fn unpack(mut bytes: &[u8], out: &mut Vec<i64>) -> Result<()> {
-    let broken = |e: crate::chunk::Error| ParquetError::General(format!("BUG: a packed list is broken: {e}"));
+    let broken = |e: metrolith_model::chunk::Error| ParquetError::General(format!("BUG: a packed list is broken: {e}"));
     let (mut last, mut delta) = (0i64, 0i64);
     while !bytes.is_empty() {
         let change = take_zigzag(&mut bytes).map_err(broken)?;

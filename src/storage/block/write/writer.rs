@@ -37,9 +37,9 @@ use crate::block::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, file_s
 use crate::block::series::SeriesFileRow;
 use crate::block::timelines::Timelines;
 use crate::block::{Error, Result, StoredKind, Version, exemplars, slices};
-use crate::model::hours::Summary;
-use crate::model::labels::series_hash;
-use crate::model::{Columns, Exemplar, Labels, ShardKey};
+use metrolith_model::hours::Summary;
+use metrolith_model::labels::series_hash;
+use metrolith_model::{Columns, Exemplar, Labels, ShardKey};
 
 /// A row group ends early once it holds this many values (samples plus histogram buckets), because readers decode an
 /// entire column of it at once.

@@ -31,9 +31,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::append::Verdict;
 use super::core::Head;
 use super::ooo::OooValue;
-use crate::model::delta::DeltaInterval;
-use crate::model::time::DAY_MS;
-use crate::model::{HistogramRow, Labels, SampleRow, SeriesId, ShardKey, TenantId, TimeRange};
+use metrolith_model::delta::DeltaInterval;
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{HistogramRow, Labels, SampleRow, SeriesId, ShardKey, TenantId, TimeRange};
 
 pub use codec::{DecodedTotals, EncodedTotal};
 use counted::CountedPoints;

@@ -14,7 +14,7 @@ use super::{Addition, MAX_DELTA_AGE_MS, MAX_ZERO_LEAD_MS, Target, Total, TotalKe
 use crate::head::append::Verdict;
 use crate::head::core::Head;
 use crate::head::window::window_of;
-use crate::model::SeriesId;
+use metrolith_model::SeriesId;
 
 /// A total is repeated at the interval of its point, within these bounds.
 const MIN_REPEAT_MS: i64 = 5_000;

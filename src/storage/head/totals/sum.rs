@@ -10,7 +10,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::head::ooo::OooValue;
-use crate::model::{Histogram, ResetHint, histogram};
+use metrolith_model::{Histogram, ResetHint, histogram};
 
 const FINEST_SCHEMA: i32 = 8;
 /// Bounds the memory of a total. At the finest schema, this many buckets span nine powers of ten.

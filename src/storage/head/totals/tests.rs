@@ -7,10 +7,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::head::HeadOptions;
-use crate::model::histogram::CUSTOM_BUCKETS_SCHEMA;
-use crate::model::time::WINDOW_MS;
-use crate::model::{Columns, Histogram, Matcher, Span};
 use metrolith_fixtures::golden::released;
+use metrolith_model::histogram::CUSTOM_BUCKETS_SCHEMA;
+use metrolith_model::time::WINDOW_MS;
+use metrolith_model::{Columns, Histogram, Matcher, Span};
 
 /// The times of these tests are milliseconds after this one.
 const T0: i64 = 1000 * WINDOW_MS;

@@ -18,15 +18,15 @@ use object_store::ObjectStoreExt;
 use super::super::workload::dir;
 use super::super::world::{CLIENTS, World};
 use super::head_samples_of;
-use crate::block::BlockReader;
-use crate::head::WindowState;
-use crate::ingest::shard::ingester::Shard;
-use crate::meta::shard_group;
-use crate::model::{BlockName, TimeRange};
-use crate::raft::GroupId;
-use crate::store::TableSnapshot;
-use crate::store::catalog::Block;
-use crate::store::layout::RAW;
+use metrolith_catalog::meta::shard_group;
+use metrolith_catalog::store::TableSnapshot;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_catalog::store::layout::RAW;
+use metrolith_ingest::shard::ingester::Shard;
+use metrolith_model::{BlockName, TimeRange};
+use metrolith_raft::GroupId;
+use metrolith_storage::block::BlockReader;
+use metrolith_storage::head::WindowState;
 
 /// Group, window start and generation.
 type WindowGeneration = (GroupId, i64, u32);

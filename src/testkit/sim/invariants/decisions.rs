@@ -13,15 +13,15 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::super::faults::maybe_crash;
 use super::super::world::World;
-use crate::alerting::GroupKey;
-use crate::alerting::replicated::owners::Owners;
-use crate::alerting::replicated::snapshot::encode;
-use crate::alerting::replicated::state::{Alert, RuleGroup, RuleState, State, StepPosition};
-use crate::ingest::lag::MAX_LAG_MS;
-use crate::model::{Labels, stale_nan};
-use crate::promql::exec::column::Sample;
-use crate::rules::alert::{AlertState, AlertTiming, Alerts, advance};
-use crate::rules::file::RuleKind;
+use metrolith_alerting::GroupKey;
+use metrolith_alerting::replicated::owners::Owners;
+use metrolith_alerting::replicated::snapshot::encode;
+use metrolith_alerting::replicated::state::{Alert, RuleGroup, RuleState, State, StepPosition};
+use metrolith_ingest::lag::MAX_LAG_MS;
+use metrolith_model::{Labels, stale_nan};
+use metrolith_promql::exec::column::Sample;
+use metrolith_rules::alert::{AlertState, AlertTiming, Alerts, advance};
+use metrolith_rules::file::RuleKind;
 
 /// How early a slot may be decided, in milliseconds: network latency limits the accuracy of clock comparison.
 const MAX_EARLY_MS: i64 = 1_000;
@@ -140,7 +140,7 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
             continue;
         }
         let mut times = times_before(previous, number, at.slot, state);
-        let is_present = |alert: &&crate::alerting::replicated::state::Alert| {
+        let is_present = |alert: &&metrolith_alerting::replicated::state::Alert| {
             alert.times.is_active() && alert.times.keep_firing_since.is_none()
         };
         let present = state.alerts.iter().filter(|(_, alert)| is_present(alert)).map(|(labels, _)| labels.clone());

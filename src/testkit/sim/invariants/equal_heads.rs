@@ -6,8 +6,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::super::world::{CLIENTS, NODES, World};
 use super::head_samples_of;
-use crate::ingest::shard::ingester::Shard;
-use crate::raft::GroupId;
+use metrolith_ingest::shard::ingester::Shard;
+use metrolith_raft::GroupId;
 
 /// For each group and log index, the first node seen at it and the digest of its head.
 #[derive(Default)]

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use super::super::world::World;
-use crate::raft::{Candidacy, GroupId};
+use metrolith_raft::{Candidacy, GroupId};
 
 /// The leading process (node and incarnation) of each group and candidacy.
 #[derive(Default)]

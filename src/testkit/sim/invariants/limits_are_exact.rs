@@ -5,9 +5,9 @@ use std::sync::Arc;
 use futures::future::join_all;
 
 use super::super::world::{NODES, World};
-use crate::ingest::decode::exposition::push;
-use crate::ingest::outcome::{Reason, Rejections};
-use crate::model::{Batch, Labels, SampleRow, TenantId};
+use metrolith_ingest::decode::exposition::push;
+use metrolith_ingest::outcome::{Reason, Rejections};
+use metrolith_model::{Batch, Labels, SampleRow, TenantId};
 
 /// How many series [`limited_tenant`] may have.
 pub(in super::super) const SERIES_LIMIT: u64 = 30;

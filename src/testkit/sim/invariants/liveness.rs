@@ -10,12 +10,12 @@ use tokio::time::Instant;
 
 use super::super::world::{CLIENTS, NODES, World};
 use super::reads_see_acks;
-use crate::env::CLOCK_TOLERANCE_MS;
-use crate::ingest::shard::ingester::Shard;
-use crate::meta::State;
-use crate::meta::membership::attainable;
-use crate::model::TimeRange;
-use crate::raft::GroupId;
+use metrolith_catalog::meta::State;
+use metrolith_catalog::meta::membership::attainable;
+use metrolith_env::CLOCK_TOLERANCE_MS;
+use metrolith_ingest::shard::ingester::Shard;
+use metrolith_model::TimeRange;
+use metrolith_raft::GroupId;
 
 /// The time limit for each stage: serving all clients, converging, reading.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -26,8 +26,8 @@ pub(super) use promises_are_kept::Promises;
 
 use super::workload::tenant;
 use super::world::World;
-use crate::ingest::shard::ingester::Shard;
-use crate::model::{Columns, Matcher, TimeRange};
+use metrolith_ingest::shard::ingester::Shard;
+use metrolith_model::{Columns, Matcher, TimeRange};
 
 /// Returns a client's samples in a replica's head.
 pub(super) fn head_samples_of(shard: &Shard, client: u64) -> Vec<(i64, f64)> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::super::world::World;
-use crate::raft::{Candidacy, GroupId, ReplicaId};
+use metrolith_raft::{Candidacy, GroupId, ReplicaId};
 
 /// The highest candidacy (term and candidate) that each replica has voted for, by group and replica.
 #[derive(Default)]

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::super::workload::select;
 use super::super::world::World;
-use crate::error::Kind;
-use crate::model::TimeRange;
+use metrolith_model::TimeRange;
+use metrolith_model::error::Kind;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use super::super::rules::tenant;
 use super::super::workload::select_series;
 use super::super::world::World;
-use crate::error::Kind;
-use crate::model::{METRIC_NAME, MatchOp, Matcher, TimeRange};
+use metrolith_model::error::Kind;
+use metrolith_model::{METRIC_NAME, MatchOp, Matcher, TimeRange};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 

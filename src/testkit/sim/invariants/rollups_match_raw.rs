@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::block;
-use crate::model::hours::{Summary, summarise, whole_hours};
-use crate::model::{Columns, Labels, TimeRange, TimeRanges};
-use crate::store::TableSnapshot;
 use crate::testkit::sim::world::World;
+use metrolith_catalog::store::TableSnapshot;
+use metrolith_model::hours::{Summary, summarise, whole_hours};
+use metrolith_model::{Columns, Labels, TimeRange, TimeRanges};
+use metrolith_storage::block;
 
 pub(in crate::testkit::sim) async fn check(world: &World) {
     let Some(table) = world.table().await else { return };
@@ -43,7 +43,7 @@ async fn compare(world: &World, table: &TableSnapshot) -> Result<Option<String>,
         stored.retain(|hour| !pending_hours.contains(hour.last_t));
         // Earlier protocol levels keep no spreads.
         if stored.iter().any(|hour| hour.spread.is_known()) {
-            crate::model::spread::add_spreads(labels.metric(), &columns, &mut expected);
+            metrolith_model::spread::add_spreads(labels.metric(), &columns, &mut expected);
         }
         if stored != expected {
             let difference = stored.iter().zip(&expected).find(|(a, b)| a != b);

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 use super::super::rules::tenant;
 use super::super::world::{NODES, World};
 use super::results_are_decided;
-use crate::alerting::replicated::state::RuleGroup;
-use crate::model::Labels;
-use crate::model::time::format_timestamp;
-use crate::rules::alert::AlertState;
+use metrolith_alerting::replicated::state::RuleGroup;
+use metrolith_model::Labels;
+use metrolith_model::time::format_timestamp;
+use metrolith_rules::alert::AlertState;
 
 /// The time limit for groups to reach their newest slot.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);

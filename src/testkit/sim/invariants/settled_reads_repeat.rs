@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use super::super::workload::{select, tenant};
 use super::super::world::World;
-use crate::model::TimeRange;
-use crate::query::reader::Reader;
-use crate::query::settled::Settled;
-use crate::query::{QueryJob, QueryKind};
+use metrolith_model::TimeRange;
+use metrolith_query::reader::Reader;
+use metrolith_query::settled::Settled;
+use metrolith_query::{QueryJob, QueryKind};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -7,8 +7,8 @@ use futures::TryStreamExt;
 use object_store::ObjectStoreExt;
 
 use super::super::world::{NODES, World};
-use crate::model::{Matcher, TimeRange};
-use crate::store::layout::{LogFile, parse_log_name};
+use metrolith_catalog::store::layout::{LogFile, parse_log_name};
+use metrolith_model::{Matcher, TimeRange};
 
 const NAME: &str = "tenants_stay_whole";
 

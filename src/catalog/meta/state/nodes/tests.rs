@@ -3,8 +3,8 @@
 use super::*;
 use crate::meta::command::Command;
 use crate::meta::state::ClusterId;
-use crate::model::ShardId;
-use crate::raft::ReplicaId;
+use metrolith_model::ShardId;
+use metrolith_raft::ReplicaId;
 
 const CLUSTER: ClusterId = ClusterId(uuid::Uuid::from_u128(7));
 
@@ -59,7 +59,7 @@ fn joined(node: u64, replica: u64) -> MetaReply {
 }
 
 fn shard(n: u32) -> GroupId {
-    shard_group(Epoch(4), crate::model::ShardId(n))
+    shard_group(Epoch(4), metrolith_model::ShardId(n))
 }
 
 fn placement_of(replicas: &[(u64, u64)]) -> Placement {
@@ -74,7 +74,7 @@ fn the_first_node_has_one_replica_of_everything() {
     let single = |replica| Placement::single(ReplicaId(replica), NodeId(1));
     assert_eq!(groups, [(META, single(1)), (shard(0), single(10)), (shard(1), single(11))]);
     assert_eq!((world.0.replication, world.0.next_node), (3, 2));
-    assert_eq!([META, shard(1)].map(shard_of_group), [None, Some((Epoch(4), crate::model::ShardId(1)))]);
+    assert_eq!([META, shard(1)].map(shard_of_group), [None, Some((Epoch(4), metrolith_model::ShardId(1)))]);
 }
 
 #[test]

@@ -9,12 +9,12 @@ use parquet::arrow::ArrowWriter;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 
 use super::*;
-use crate::model::TenantId;
 use crate::store::catalog::actions::{TableRules, commit_lines, table_lines};
 use crate::store::catalog::tests::files_of_flush;
 use crate::store::catalog::{TableSchema, TableSnapshot, Tables, write_version};
 use crate::store::layout::DirEncoding;
 use crate::store::metrics::Metrics;
+use metrolith_model::TenantId;
 
 const FOREIGN_COMMIT_INFO: &str = r#"{"commitInfo":{"engineInfo":"delta-rs:1.6","operation":"OPTIMIZE"}}"#;
 

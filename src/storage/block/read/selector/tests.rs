@@ -27,8 +27,8 @@ use crate::block::write::spool::Scratch;
 use crate::block::{
     BlockFooters, BlockWriter, Error, PieceCache, SeriesInput, StoredFile, StoredKind, Version, WriterOptions, order,
 };
-use crate::model::matcher::{CancelCheck, all_match};
-use crate::model::{BlockName, Columns, Epoch, MatchOp, ShardId};
+use metrolith_model::matcher::{CancelCheck, all_match};
+use metrolith_model::{BlockName, Columns, Epoch, MatchOp, ShardId};
 
 type Files = Vec<(StoredKind, Bytes)>;
 

@@ -1,0 +1,174 @@
+//! Response bodies written in chunks, so that a large response is never buffered in full.
+//!
+//! *Invariants:* a chunk has about [`BODY_CHUNK_BYTES`], except that a `String` is written whole. At most two chunks
+//! wait for the connection. A response stays charged to its query's budget until it is sent or aborted. It is aborted
+//! if the client disconnects or is too slow, or if the query is cancelled.
+//!
+//! *Not here:* the content (`query::json`), clients that read nothing at all (`api::http::server`).
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use futures::{Stream, StreamExt, stream};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use metrolith_env::work::spawn;
+use metrolith_query::ActiveQuery;
+pub(super) use metrolith_query::chunked::{BODY_CHUNK_BYTES, ChunkedBody, Concatenation, JsonList};
+
+/// Maximum wait for the client to read a chunk.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Minimum average read rate of a client, after a grace period of [`CHUNK_TIMEOUT`].
+const MIN_BYTES_PER_SECOND: u64 = 16 << 10;
+
+/// Builds a body from `stream`, fused because the compression layer polls it again after its end.
+pub(super) fn streamed<E>(stream: impl Stream<Item = Result<Bytes, E>> + Send + 'static) -> Body
+where
+    E: Into<Box<dyn std::error::Error + Send + Sync>> + 'static,
+{
+    Body::from_stream(stream.fuse())
+}
+
+/// Builds a streamed body, or one with a known length if it fits in one chunk. `query` stays active while the body is
+/// streamed.
+pub(super) fn body_of(mut chunks: impl ChunkedBody, query: impl Into<Option<Arc<ActiveQuery>>>) -> Body {
+    let mut first = Vec::with_capacity(1024);
+    if !chunks.fill(&mut first) {
+        return Body::from(first);
+    }
+    let (sender, receiver) = mpsc::channel(1);
+    spawn(send(first, Box::new(chunks), query.into(), sender));
+    streamed(stream::unfold(receiver, |mut receiver| async move {
+        match receiver.recv().await {
+            Some(BodyMessage::Chunk(chunk)) => Some((Ok(chunk), receiver)),
+            Some(BodyMessage::End) => None,
+            None => Some((Err(io::Error::new(io::ErrorKind::Interrupted, "response aborted")), receiver)),
+        }
+    }))
+}
+
+/// A message to the body stream. If the channel closes without `End`, the response was aborted.
+enum BodyMessage {
+    Chunk(Bytes),
+    End,
+}
+
+/// Sends `first`, then encodes and sends the remaining chunks as fast as the client reads them.
+async fn send(
+    first: Vec<u8>,
+    mut chunks: Box<dyn ChunkedBody>,
+    query: Option<Arc<ActiveQuery>>,
+    client: mpsc::Sender<BodyMessage>,
+) {
+    let cancelled = async {
+        match &query {
+            Some(query) => query.cancelled().await,
+            None => std::future::pending().await,
+        }
+    };
+    let send_chunks = async {
+        let (started_at, mut sent) = (Instant::now(), 0);
+        let mut next = Some(first);
+        let mut has_more = true;
+        loop {
+            let rate_deadline = started_at + CHUNK_TIMEOUT + Duration::from_secs(sent / MIN_BYTES_PER_SECOND);
+            let deadline = rate_deadline.min(Instant::now() + CHUNK_TIMEOUT);
+            let Ok(permit) = tokio::time::timeout_at(deadline, client.reserve()).await else {
+                tracing::debug!(sent, "aborted a response: the client reads too slowly");
+                return;
+            };
+            // The channel is closed if the client has disconnected.
+            let Ok(permit) = permit else { return };
+            let Some(chunk) = next.take() else {
+                permit.send(BodyMessage::End);
+                return;
+            };
+            sent += chunk.len() as u64;
+            permit.send(BodyMessage::Chunk(chunk.into()));
+            if has_more {
+                let mut chunk = Vec::with_capacity(BODY_CHUNK_BYTES + BODY_CHUNK_BYTES / 8);
+                has_more = chunks.fill(&mut chunk);
+                next = Some(chunk);
+            }
+        }
+    };
+    tokio::select! {
+        () = send_chunks => {}
+        () = cancelled => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use axum::Router;
+    use axum::extract::Request;
+    use axum::http::header;
+    use axum::routing::get;
+    use tower::ServiceExt;
+    use tower_http::compression::CompressionLayer;
+
+    use super::*;
+
+    /// Fetches a list of `count` numbers with `encoding`; returns the decoded body and its size on the wire.
+    async fn fetch_list(count: u32, encoding: &str) -> (Vec<u8>, usize) {
+        let write = |out: &mut Vec<u8>, n: u32| out.extend_from_slice(format!("{n:09}").as_bytes());
+        let routes = Router::new()
+            .route("/", get(move || async move { body_of(JsonList::new(0..count, write), None) }))
+            .layer(CompressionLayer::new());
+        let request = Request::get("/").header(header::ACCEPT_ENCODING, encoding).body(Body::empty()).unwrap();
+        let response = routes.oneshot(request).await.unwrap();
+        let content_encoding = response.headers().get(header::CONTENT_ENCODING).map(|v| v.to_str().unwrap().to_owned());
+        assert_eq!(content_encoding.as_deref().unwrap_or("identity"), encoding);
+        let encoded = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        let mut decoded = Vec::new();
+        match encoding {
+            "gzip" => flate2::read::GzDecoder::new(&encoded[..]).read_to_end(&mut decoded).unwrap(),
+            "deflate" => flate2::read::ZlibDecoder::new(&encoded[..]).read_to_end(&mut decoded).unwrap(),
+            "zstd" => zstd::stream::read::Decoder::new(&encoded[..]).unwrap().read_to_end(&mut decoded).unwrap(),
+            _ => (&encoded[..]).read_to_end(&mut decoded).unwrap(),
+        };
+        (decoded, encoded.len())
+    }
+
+    #[tokio::test]
+    async fn responses_of_any_size_are_complete_in_every_encoding() {
+        let numbers_per_chunk = (BODY_CHUNK_BYTES / 10) as u32;
+        for numbers in
+            [10, numbers_per_chunk - 1, numbers_per_chunk, numbers_per_chunk + 1, 2 * numbers_per_chunk, 1_000_000]
+        {
+            let (plain, _) = fetch_list(numbers, "identity").await;
+            assert_eq!(plain.len(), numbers as usize * 10 + 1);
+            for encoding in ["gzip", "deflate", "zstd"] {
+                let (decoded, wire_bytes) = fetch_list(numbers, encoding).await;
+                assert!(decoded == plain, "{numbers} numbers as {encoding}");
+                assert!(wire_bytes < plain.len(), "{numbers} numbers as {encoding} took {wire_bytes} bytes");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_long_list_is_chunked_and_complete() {
+        let write = |out: &mut Vec<u8>, n: u32| out.extend_from_slice(n.to_string().as_bytes());
+        for n in [0u32, 1, 2, 30_000] {
+            let mut list = JsonList::new(0..n, write);
+            let (mut chunks, mut encoded, mut has_more) = (0, Vec::new(), true);
+            while has_more {
+                let mut chunk = Vec::new();
+                has_more = list.fill(&mut chunk);
+                assert!(chunk.len() < BODY_CHUNK_BYTES + 16);
+                chunks += 1;
+                encoded.extend(chunk);
+            }
+            assert!(chunks >= encoded.len() / (BODY_CHUNK_BYTES + 16));
+            let parsed: Vec<u32> = serde_json::from_slice(&encoded).unwrap();
+            assert_eq!(parsed, (0..n).collect::<Vec<_>>());
+            let body = axum::body::to_bytes(body_of(JsonList::new(0..n, write), None), usize::MAX).await.unwrap();
+            assert_eq!(body, encoded);
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Lists the most expensive finished queries of this node, or of all nodes.
+//!
+//! *Invariants:* a tenant sees only its own queries. The admin API, if enabled, covers all tenants.
+//!
+//! *Not here:* collecting the figures (`query::stats::top`).
+
+use axum::extract::State;
+use axum::response::Response;
+use serde_json::json;
+
+use super::query_survey::QuerySurvey;
+use crate::http::app::App;
+use crate::http::params::Params;
+use crate::http::reply::ApiError;
+use crate::http::tenant::Scope;
+use crate::query_lists::{Finished, MAX_FINISHED, Question, seconds};
+use metrolith_model::time::HOUR_MS;
+use metrolith_query::stats::top::{Figure, HISTORY_MS};
+
+const DEFAULT_LIMIT: usize = 20;
+const SORT_ORDERS: [(&str, Figure); 6] = [
+    ("total_time", Figure::TotalTime),
+    ("max_time", Figure::MaxTime),
+    ("peak_bytes", Figure::PeakBytes),
+    ("samples", Figure::Samples),
+    ("count", Figure::Count),
+    ("failures", Figure::Failures),
+];
+
+/// `GET /api/v1/status/top_queries` and `/api/v1/admin/top_queries`.
+pub(in crate::http) async fn list<S: Scope>(
+    State(app): State<App>,
+    scope: S,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let sort = params.choices("sort", &SORT_ORDERS)?.first().copied().unwrap_or(Figure::TotalTime);
+    let limit = params.number_within("limit", 1..=MAX_FINISHED)?.unwrap_or(DEFAULT_LIMIT);
+    let since_ms = params.duration("since")?.map_or(HOUR_MS, |ns| ns / 1_000_000);
+    if !(0..=HISTORY_MS).contains(&since_ms) {
+        return Err(ApiError::parameter("since", format!("expected a duration from 0s to {}h", HISTORY_MS / HOUR_MS)));
+    }
+    let question = Question::Finished { since_ms: app.queries.now_ms() - since_ms, sort };
+    let mut survey = QuerySurvey::take(&app, scope.tenant(), &question, &params).await?;
+    let (mut all, mut total, mut is_complete) = (Vec::new(), 0, survey.warnings.is_empty());
+    // Other nodes remember the time before this one started.
+    let is_merged = survey.answers.len() > 1;
+    let mut start_ms = if is_merged { 0 } else { app.process_info.started_ms };
+    for (_, answer) in &mut survey.answers {
+        is_complete &= answer.is_complete && (!is_merged || answer.total <= MAX_FINISHED);
+        (total, start_ms) = (total.max(answer.total), start_ms.max(answer.start_ms));
+        all.append(&mut answer.finished);
+    }
+    Finished::merge(&mut all, sort);
+    survey.respond(&json!({
+        "node": app.process_info.node_name,
+        "start": seconds(start_ms),
+        "total": total.max(all.len()),
+        "complete": is_complete,
+        "queries": all[..limit.min(all.len())],
+    }))
+}

@@ -1,0 +1,211 @@
+//! Turns Influx line protocol into series, named as VictoriaMetrics names them: `measurement_field{tags}`.
+//!
+//! *Invariants:* a line is stored whole or counted as invalid. Only its text fields are skipped, and they are counted.
+//!
+//! *Not here:* the syntax (`lines`), statuses (`api::http::write::influx`).
+
+mod lines;
+
+use std::borrow::Cow;
+
+use hashbrown::{HashMap, HashSet};
+
+use self::lines::{LineError, Lines, Point};
+use super::DecodeLimits;
+use crate::limits::admit::describe;
+use metrolith_model::labels::push_canonical;
+use metrolith_model::{Batch, BatchBuilder, Labels, METRIC_NAME, SampleRow};
+
+/// How many invalid lines a report describes.
+const MAX_EXAMPLES: usize = 3;
+
+#[derive(Default)]
+pub struct Options {
+    /// Nanoseconds per unit of the timestamps. If `None`, the size of each timestamp tells its unit.
+    pub unit_ns: Option<i64>,
+    /// The time of lines without one.
+    pub now_ms: i64,
+    /// Labels for the database or bucket that the lines are sent to. They replace no tag.
+    pub destination: Vec<(String, String)>,
+    /// Whether such a label gets the prefix `influx_` while a tag of its name has another value, or is left out.
+    pub tells_senders_apart: bool,
+    /// These replace tags of the same names.
+    pub extra_labels: Labels,
+    /// Whether the field `value` is named after its measurement alone.
+    pub has_bare_value: bool,
+    pub limits: DecodeLimits,
+}
+
+/// What was left out of the batch.
+#[derive(Debug, Default)]
+pub struct Report {
+    pub text_fields: u64,
+    pub invalid_lines: u64,
+    /// The numbers and faults of the first invalid lines.
+    pub examples: Vec<String>,
+    /// Points that differ from another only by a part of a millisecond, and the series of one.
+    pub collapsed: u64,
+    pub first_collapsed: Option<String>,
+}
+
+/// The unit that the parameter `precision` names.
+pub fn unit_ns(precision: &str) -> Option<i64> {
+    match precision {
+        "ns" | "n" => Some(1),
+        "us" | "u" | "µ" => Some(1000),
+        "ms" => Some(1_000_000),
+        "s" => Some(1_000_000_000),
+        "m" => Some(60_000_000_000),
+        "h" => Some(3_600_000_000_000),
+        _ => None,
+    }
+}
+
+/// Adds the valid lines of `body` to `builder`. Fails only if the batch grows beyond the limits.
+pub fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder) -> Result<Report, String> {
+    let (mut lines, mut point, mut labels) = (Lines::new(body), Point::default(), SeriesLabels::default());
+    let (mut report, DecodeLimits { series, text_bytes, .. }) = (Report::default(), &options.limits);
+    let mut fractions = Vec::new();
+    while let Some(line) = lines.seek() {
+        let time = lines.read(&mut point).and_then(|()| {
+            if point.fields.iter().all(|(_, value)| value.is_none()) {
+                report.text_fields += point.fields.len() as u64;
+                return Err(LineError("only numbers and booleans are stored, and the line has none", line));
+            }
+            let time = labels.set_tags(&mut point, options).and_then(|()| time_ms(point.time, options));
+            time.map_err(|fault| LineError(fault, line))
+        });
+        let Ok((t, fraction_ns)) =
+            time.inspect_err(|error| report.add_invalid(&body[..body.len() - line.len()], error))
+        else {
+            continue;
+        };
+        for (field, value) in &point.fields {
+            let Some(v) = *value else {
+                report.text_fields += 1;
+                continue;
+            };
+            fractions.push(fraction_ns);
+            labels.set_name(&point.measurement, field, options);
+            builder.float(SampleRow { t, v, start: 0 }).end_counted_series(&labels.canonical, point.tags.len() + 1);
+            // Every field repeats the tags, so a small body can make a huge batch.
+            if builder.batch.series.len() > *series || builder.batch.labels.len() > *text_bytes {
+                return Err(format!(
+                    "more than {series} fields or {text_bytes} bytes of labels: send fewer lines, or raise write.max_body_bytes"
+                ));
+            }
+        }
+    }
+    if fractions.is_empty() && body.starts_with(b"#") && !body.contains(&b'\n') {
+        report.add_invalid(&[], &LineError("the body is one comment: use curl --data-binary, not -d", body));
+    }
+    if fractions.iter().any(|fraction| *fraction != fractions[0]) {
+        report.count_collapsed(&builder.batch, &fractions);
+    }
+    Ok(report)
+}
+
+impl Report {
+    /// Heads take such points for repeats. They report those whose values differ.
+    fn count_collapsed(&mut self, batch: &Batch, fractions: &[i64]) {
+        let (mut first, mut seen) = (HashMap::with_capacity(fractions.len()), HashSet::new());
+        for ((row, sample), fraction) in batch.series.iter().zip(&batch.samples).zip(fractions) {
+            let (value, own) = *first.entry((row.hash, sample.t)).or_insert((sample.v, fraction));
+            if own != fraction && value == sample.v && seen.insert((row.hash, sample.t, fraction)) {
+                self.collapsed += 1;
+                self.first_collapsed.get_or_insert_with(|| describe(batch.labels_of(row)));
+            }
+        }
+    }
+
+    /// `before` is the body up to the line.
+    fn add_invalid(&mut self, before: &[u8], error: &LineError<'_>) {
+        self.invalid_lines += 1;
+        if self.examples.len() < MAX_EXAMPLES {
+            self.examples.push(format!("line {}: {error}", memchr::memchr_iter(b'\n', before).count() + 1));
+        }
+    }
+}
+
+/// Also returns the nanoseconds that are cut off.
+fn time_ms(time: Option<i64>, options: &Options) -> Result<(i64, i64), &'static str> {
+    let (time, unit_ns) = match (time, options.unit_ns) {
+        (None, _) | (Some(0), None) => return Ok((options.now_ms, 0)),
+        (Some(time), Some(unit_ns)) => (time, unit_ns),
+        // Correct for any time from 1974 on.
+        (Some(time), None) => match time.unsigned_abs().ilog10() {
+            17.. => (time, 1),
+            14.. => (time, 1000),
+            11.. => (time, 1_000_000),
+            _ => (time, 1_000_000_000),
+        },
+    };
+    let time_ns = time.checked_mul(unit_ns).ok_or("the timestamp is out of range: check the parameter precision")?;
+    Ok((time_ns.div_euclid(1_000_000), time_ns.rem_euclid(1_000_000)))
+}
+
+/// Writes the label sets of a line's fields, which differ only in the metric name.
+#[derive(Default)]
+struct SeriesLabels {
+    /// The tags that sort before and after the metric name, in canonical form.
+    before: String,
+    after: String,
+    name: String,
+    canonical: String,
+}
+
+impl SeriesLabels {
+    fn set_tags<'a>(&mut self, point: &mut Point<'a>, options: &'a Options) -> Result<(), &'static str> {
+        let tags = &mut point.tags;
+        tags.retain(|(_, value)| !value.is_empty());
+        for (name, value) in options.destination.iter().filter(|(_, value)| !value.is_empty()) {
+            let mut name = Cow::from(name);
+            while options.tells_senders_apart && tags.iter().any(|(tag, own)| *tag == name && own != value) {
+                name = format!("influx_{name}").into();
+            }
+            tags.insert(0, (name, value.into()));
+        }
+        tags.extend(options.extra_labels.iter().map(|(name, value)| (name.into(), value.into())));
+        // The sort is stable, so the last tag of a name wins.
+        tags.sort_by(|a, b| a.0.cmp(&b.0));
+        self.before.clear();
+        self.after.clear();
+        for (name, value) in tags.chunk_by(|a, b| a.0 == b.0).filter_map(|equal| equal.last()) {
+            if name == METRIC_NAME {
+                return Err("a tag must not be named __name__");
+            }
+            push_canonical(if **name < *METRIC_NAME { &mut self.before } else { &mut self.after }, name, value);
+        }
+        Ok(())
+    }
+
+    fn set_name(&mut self, measurement: &str, field: &str, options: &Options) {
+        self.name.clear();
+        match (measurement, field) {
+            ("", _) => self.name.push_str(field),
+            (_, "value") if options.has_bare_value => self.name.push_str(measurement),
+            _ => self.name.extend([measurement, "_", field]),
+        }
+        self.canonical.clone_from(&self.before);
+        push_canonical(&mut self.canonical, METRIC_NAME, &self.name);
+        self.canonical.push_str(&self.after);
+    }
+}
+
+/// For fuzzing: panics unless `body` yields a valid batch.
+#[cfg(any(test, feature = "testkit"))]
+pub fn decode_arbitrary(body: &[u8]) {
+    let options = Options { limits: DecodeLimits::for_body_size(64 << 10), ..Options::default() };
+    let mut builder = BatchBuilder::new(&metrolith_model::TenantId::anonymous());
+    let is_within_limits = decode(body, &options, &mut builder).is_ok();
+    let (batch, bounds) = builder.finish();
+    assert!(!is_within_limits || batch.labels.len() <= options.limits.text_bytes);
+    assert!(batch.samples.iter().all(|sample| sample.v.is_finite()));
+    for row in &batch.series {
+        let labels = Labels::from_canonical(batch.labels_of(row));
+        assert!(labels.is_some_and(|labels| labels.has(METRIC_NAME) && labels.len() <= bounds.max_labels));
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,226 @@
+//! Builds the blocks of a closed window, one per tenant, with their catalog entries. Exemplars outside the window get
+//! a block for each day, because a block must stay within its period. Windows of history that were closed together
+//! get a block for each period.
+//!
+//! *Invariants:* a block's name ends with a hash of its bytes, so a repeated or delayed upload only overwrites
+//! identical files. The same window can produce different bytes, because exemplars may be evicted while it waits.
+//!
+//! *Not here:* uploading and committing (`ingest::flush::flusher`).
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::IngestError;
+use crate::shard::machine::{AppliedDelete, ClosedWindow};
+use metrolith_catalog::meta::State;
+use metrolith_catalog::store::AddFile;
+use metrolith_catalog::store::catalog::actions::{BlockTags, FileStats};
+use metrolith_catalog::store::layout::{DataFile, RAW};
+use metrolith_model::time::{DAY_MS, window_start};
+use metrolith_model::{BlockName, Columns, Epoch, Exemplar, Labels, ShardId, TenantId, TimeRange};
+use metrolith_storage::block::{
+    self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesHistograms, SeriesInput, WriterOptions,
+};
+use metrolith_storage::head::{SeriesExemplars, TenantWindow, WindowSeries, WindowSnapshot};
+
+/// A flush writes a tenant's exemplars of at most this many days outside its window, since each day costs a block.
+const MAX_EXEMPLAR_DAYS: usize = 100;
+
+/// The hash and the exemplars of each series.
+type Exemplars = HashMap<Labels, (u64, Vec<Exemplar>)>;
+
+/// A tenant's block, ready to be uploaded.
+pub struct FlushBlock {
+    pub tenant: TenantId,
+    /// Catalog entry and contents of each file.
+    pub files: Vec<(AddFile, Bytes)>,
+    pub samples: u64,
+}
+
+/// Builds the blocks of a window. `snapshot` is a copy of the window's samples, not a Raft snapshot. `deletes` holds
+/// the last delete of each tenant that the shard had applied when the copy was taken. CPU-intensive: run it on a
+/// blocking thread.
+#[cfg(any(test, feature = "testkit"))]
+pub fn build(
+    (snapshot, deletes): (WindowSnapshot, BTreeMap<String, AppliedDelete>),
+    name: BlockName,
+    shard: ShardId,
+    epoch: Epoch,
+    window: ClosedWindow,
+    modified_ms: i64,
+) -> Result<Vec<FlushBlock>, IngestError> {
+    let windows = vec![(window.start, window.generation)];
+    let flush = Flush { deletes, name, shard, epoch, window, windows, modified_ms, state: Arc::default() };
+    snapshot.tenants.into_iter().map(|part| flush.of_window(part)).collect()
+}
+
+/// What the blocks of one flush have in common.
+pub(super) struct Flush {
+    pub deletes: BTreeMap<String, AppliedDelete>,
+    /// Of the block that begins with `window`.
+    pub name: BlockName,
+    pub shard: ShardId,
+    pub epoch: Epoch,
+    /// The first of the flush.
+    pub window: ClosedWindow,
+    /// The start and generation of all its windows.
+    pub windows: Vec<(i64, u32)>,
+    pub modified_ms: i64,
+    /// Meta as it was after the window was closed.
+    pub state: Arc<State>,
+}
+
+/// The contents of one block.
+#[derive(Default)]
+struct Contents {
+    start: i64,
+    /// Set if it may span several windows.
+    span_ms: Option<i64>,
+    series: Vec<WindowSeries>,
+    exemplars: Exemplars,
+}
+
+impl Flush {
+    pub(super) fn of_window(&self, part: TenantWindow) -> Result<FlushBlock, IngestError> {
+        let (exemplars, outside) = split_exemplars(&part.tenant, part.exemplars, self.window.start);
+        let inside = Contents { start: self.window.start, span_ms: None, series: part.series, exemplars };
+        self.encode(part.tenant, vec![inside], outside)
+    }
+
+    pub(super) fn of_history(&self, part: TenantWindow, period_ms: i64) -> Result<FlushBlock, IngestError> {
+        let mut periods = BTreeMap::<i64, (TimeRange, Vec<WindowSeries>)>::new();
+        for (period, range, series) in part.series.into_iter().flat_map(|series| series.by_period(period_ms)) {
+            let (all, members) = periods.entry(period).or_insert((range, Vec::new()));
+            *all = TimeRange::new(all.start.min(range.start), all.end.max(range.end));
+            members.push(series);
+        }
+        let contents = periods.into_values().map(|(range, series)| {
+            let start = window_start(range.start);
+            Contents { start, span_ms: Some(range.end - start + 1), series, ..Contents::default() }
+        });
+        // No window starts there, so all exemplars are outside.
+        let (_, outside) = split_exemplars(&part.tenant, part.exemplars, i64::MAX);
+        self.encode(part.tenant, contents.collect(), outside)
+    }
+
+    fn encode(
+        &self,
+        tenant: TenantId,
+        mut blocks: Vec<Contents>,
+        outside: Vec<(i64, Exemplars)>,
+    ) -> Result<FlushBlock, IngestError> {
+        let Self { shard, epoch, window, .. } = *self;
+        blocks.extend(outside.into_iter().map(|(start, exemplars)| Contents {
+            start,
+            exemplars,
+            ..Contents::default()
+        }));
+        let mut flushed = FlushBlock { tenant, files: Vec::new(), samples: 0 };
+        for Contents { start, span_ms, series, exemplars } in blocks {
+            let name = match start == window.start {
+                true => self.name.clone(),
+                false => BlockName::of_flush(epoch, shard, start, window.sequence),
+            };
+            let options = span_ms.into_iter().fold(WriterOptions::flush(name), WriterOptions::spanning);
+            let block = encode_block(options.for_tenant(&flushed.tenant), &series, exemplars)?;
+            let first_window = self.windows.iter().find(|(other, _)| *other == start);
+            let tags = BlockTags {
+                range: TimeRange::new(block.min_ts, block.max_ts),
+                shard: Some(shard),
+                epoch: Some(epoch),
+                window_start: start,
+                generation: first_window.map_or(window.generation, |(_, generation)| *generation),
+                sequence: window.sequence,
+                splits: self.state.splits_of(epoch, &flushed.tenant).len() as u32,
+                samples: block.samples,
+                deletes_applied: self.deletes.get(flushed.tenant.as_str()).map_or(0, |applied| applied.version),
+                is_rolled_up: block.samples == 0,
+                expiry_mark: None,
+            };
+            flushed.samples += block.samples;
+            flushed.files.extend(files_of(block, &tags, self.modified_ms)?);
+        }
+        Ok(flushed)
+    }
+}
+
+/// Builds the blocks of one tenant's window, which no shard commits.
+pub fn encode_window(
+    (start, part): (i64, TenantWindow),
+    mut next_name: impl FnMut() -> BlockName,
+) -> Result<Vec<FinishedBlock>, IngestError> {
+    let (inside, outside) = split_exemplars(&part.tenant, part.exemplars, start);
+    let all = std::iter::once((&part.series[..], inside)).chain(outside.into_iter().map(|(_, day)| (&[][..], day)));
+    all.filter(|(series, exemplars)| !(series.is_empty() && exemplars.is_empty()))
+        .map(|(series, exemplars)| {
+            encode_block(WriterOptions::flush(next_name()).for_tenant(&part.tenant), series, exemplars)
+        })
+        .collect()
+}
+
+/// Returns the exemplars inside the window at `start`, and the others by day, with the start of their first window.
+fn split_exemplars(tenant: &TenantId, all: Vec<SeriesExemplars>, start: i64) -> (Exemplars, Vec<(i64, Exemplars)>) {
+    let (mut inside, mut days) = (Exemplars::new(), BTreeMap::new());
+    for SeriesExemplars { labels, hash, exemplars } in all {
+        for exemplar in exemplars {
+            let window = window_start(exemplar.t);
+            let group = if window == start {
+                &mut inside
+            } else {
+                let (first, group) = days.entry(window.div_euclid(DAY_MS)).or_insert((window, Exemplars::new()));
+                *first = window.min(*first);
+                group
+            };
+            group.entry(labels.clone()).or_insert((hash, Vec::new())).1.push(exemplar);
+        }
+    }
+    if days.len() > MAX_EXEMPLAR_DAYS {
+        let message =
+            "dropping the oldest exemplars of a flush, which has too many days of them: check their timestamps";
+        tracing::warn!(%tenant, days = days.len(), limit = MAX_EXEMPLAR_DAYS, "{message}");
+    }
+    (inside, days.into_values().rev().take(MAX_EXEMPLAR_DAYS).collect())
+}
+
+/// Pairs the files of a block with their catalog entries.
+pub fn files_of(block: FinishedBlock, tags: &BlockTags, modified_ms: i64) -> block::Result<Vec<(AddFile, Bytes)>> {
+    let stored_name = block.stored_name;
+    let add = |file: FinishedFile| -> block::Result<(AddFile, Bytes)> {
+        let add = AddFile {
+            file: DataFile::new(RAW, file.kind.as_str(), tags.window_start, stored_name.clone()),
+            size: file.content.len(),
+            modified_ms,
+            stats: FileStats::of_finished(&file),
+            tags: tags.clone(),
+        };
+        let bytes = file.content.into_bytes();
+        Ok((add, bytes.map_err(|e| block::Error::Encode { block: stored_name.to_string(), source: e.into() })?))
+    };
+    block.files.into_iter().map(add).collect()
+}
+
+fn encode_block(
+    options: WriterOptions,
+    series: &[WindowSeries],
+    exemplars: Exemplars,
+) -> Result<FinishedBlock, IngestError> {
+    let with_samples = series.iter().map(|series| (&series.labels, series.hash, Some(series)));
+    let with_exemplars = exemplars.iter().map(|(labels, (hash, _))| (labels, *hash, None));
+    let mut all: Vec<_> = with_samples.chain(with_exemplars).map(|row| (block::order::Key::new(row.0), row)).collect();
+    // The sort is stable, so a series that is listed twice keeps the entry with its samples.
+    all.sort_by(|a, b| a.0.cmp(&b.0));
+    all.dedup_by_key(|(_, (labels, ..))| *labels);
+    let mut writer = BlockWriter::spooled(options, Scratch::default())?;
+    let (mut samples, mut histograms) = (Columns::default(), SeriesHistograms::default());
+    for (_, (labels, hash, series)) in all {
+        let exemplars = exemplars.get(labels).map_or(&[][..], |(_, exemplars)| exemplars);
+        match series {
+            Some(series) => series.decode_either(&mut histograms.runs, &mut samples)?,
+            None => (samples, histograms) = Default::default(),
+        }
+        writer.push_histograms(SeriesInput { labels, hash, samples: &samples, exemplars }, &histograms)?;
+    }
+    Ok(writer.close()?)
+}

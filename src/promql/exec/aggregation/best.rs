@@ -1,0 +1,106 @@
+//! Drops the series that `topk`, `bottomk`, `limitk` and `limit_ratio` cannot select, whatever other series there are.
+//!
+//! *Invariants:* above [`MAX_HEAP_ORDER_SERIES`], the earlier of two equal series wins, so any subset of the input can
+//! be pruned alone. One series more than needed is kept, which shows whether there was a tie.
+//!
+//! *Not here:* the selection itself (`select_k`).
+
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
+
+use hashbrown::HashMap;
+
+use super::aggregate::Origin;
+use super::select_k::{SelectK, is_in_ratio, ratio_offset};
+use crate::annotations::Annotations;
+use crate::exec::column::Series;
+use crate::functions::window::is_absent;
+use crate::operator::AggregateOp as A;
+
+/// Up to this many input series, ties are broken as by Prometheus' heap, which must see them all.
+pub(crate) const MAX_HEAP_ORDER_SERIES: u64 = 10_000;
+
+/// A series, and its place in the input if that matters.
+pub(crate) struct Ranked {
+    pub origin: Option<Origin>,
+    pub series: Series,
+}
+
+impl Ranked {
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Origin>() + self.origin.as_ref().map_or(0, |origin| origin.labels.heap_bytes()) + self.series.bytes()
+    }
+}
+
+/// Sorts the greatest value first, and NaN last.
+pub(super) fn best_first(a: f64, b: f64) -> Ordering {
+    b.partial_cmp(&a).unwrap_or_else(|| a.is_nan().cmp(&b.is_nan()))
+}
+
+/// A value in the order of [`best_first`].
+struct Score(f64);
+
+impl Ord for Score {
+    fn cmp(&self, other: &Self) -> Ordering {
+        best_first(self.0, other.0)
+    }
+}
+
+impl PartialOrd for Score {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Score {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Score {}
+
+impl SelectK<'_> {
+    pub(crate) fn retain_candidates(&self, all: &mut Vec<Ranked>, notes: &mut Annotations) {
+        if self.op == A::LimitRatio {
+            return all.retain(|ranked| {
+                let offset = ratio_offset(&ranked.series.labels);
+                (0..self.steps).any(|step| is_in_ratio(offset, self.param.at(step)))
+            });
+        }
+        let (mut groups, mut key) = (HashMap::<String, Vec<usize>>::new(), String::new());
+        for (at, ranked) in all.iter().enumerate() {
+            self.keys.write(&mut key, &ranked.series.labels, false);
+            groups.entry_ref(key.as_str()).or_default().push(at);
+        }
+        let (mut is_kept, mut worst_first) = (vec![false; all.len()], BinaryHeap::new());
+        for (group, step) in groups.values().flat_map(|group| (0..self.steps).map(move |step| (group, step))) {
+            let k = self.k(step, all.len());
+            for &at in group.iter().filter(|at| k > 0 && all[**at].series.column.has(step)) {
+                let score = match (self.op, all[at].series.column.values[step]) {
+                    (A::Limitk, _) => 0.0,
+                    (op, value) if is_absent(value) => {
+                        notes.info(self.span, format!("ignored histogram in {op} aggregation"));
+                        continue;
+                    }
+                    (op, value) => {
+                        if op == A::Topk {
+                            value
+                        } else {
+                            -value
+                        }
+                    }
+                };
+                let entry = (Score(score), &all[at].origin, at);
+                if worst_first.len() <= k {
+                    worst_first.push(entry);
+                } else if let Some(mut worst) = worst_first.peek_mut().filter(|worst| entry < **worst) {
+                    *worst = entry;
+                }
+            }
+            worst_first.drain().for_each(|(.., at)| is_kept[at] = true);
+        }
+        let mut is_kept = is_kept.into_iter();
+        all.retain(|_| is_kept.next() == Some(true));
+    }
+}

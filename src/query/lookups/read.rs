@@ -1,0 +1,329 @@
+//! Remote read: raw samples of series, as messages for other Prometheus servers.
+//!
+//! *Invariants:* each query's series are sorted by labels. Samples ascend, lie within the range and include stale
+//! markers. A chunked response is produced frame by frame as the client reads it. A `SAMPLES` response is built in
+//! memory and charged to the query's budget as it grows.
+//!
+//! *Not here:* compression, negotiation (`api::http::query::read`), packing of chunks (`chunk::prometheus`).
+//!
+//! Source: Prometheus `storage/remote/codec.go`, `prompb/remote.proto`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use prost::encoding::{encode_varint, message};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::external::{all_outgoing, for_stored_series};
+use crate::evaluation::resolution::Resolution;
+use crate::frontend::{Queries, check_length};
+use crate::jobs::active::{ActiveQuery, JobOutput, QueryJob};
+use crate::reader::Reader;
+use crate::storage::rollups::EXPIRED_WARNING;
+use crate::storage::source::TenantSource;
+use metrolith_env::work::{WaitFor, spawn};
+use metrolith_formats::proto::{encode_nested, encode_signed, prometheus as wire};
+use metrolith_model::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
+use metrolith_model::error::{Error, Kind};
+use metrolith_model::{Columns, Histogram, Labels, Matcher, TimeRange};
+use metrolith_promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
+
+/// Maximum samples per query in a `SAMPLES` (not chunked) response.
+const MAX_SAMPLES: u64 = 50_000_000;
+/// A frame is sent once its chunks reach this size.
+const FRAME_BYTES: usize = 1 << 20;
+/// Frames buffered for the client.
+const BUFFERED_FRAMES: usize = 2;
+
+/// One query of a request.
+#[derive(Debug, Clone)]
+pub struct ReadQuery {
+    pub matchers: Vec<Matcher>,
+    pub range: TimeRange,
+}
+
+/// How the queries of a request are answered.
+#[derive(Debug, Clone, Default)]
+pub struct ReadOptions {
+    /// The series get those of these labels that they lack.
+    pub external: Labels,
+    /// Unless it is `Raw`, a query fails if it needs samples of which only rollups are left.
+    pub resolution: Resolution,
+}
+
+impl Queries {
+    /// Returns an encoded `ReadResponse`.
+    #[metrolith_macros::boxed]
+    pub async fn read_samples(
+        &self,
+        reader: &Reader,
+        job: QueryJob,
+        queries: Vec<ReadQuery>,
+        ReadOptions { external, resolution }: ReadOptions,
+    ) -> Result<JobOutput<Vec<u8>>, Error> {
+        self.job(&Reader { is_server: true, ..reader.clone() }, job, None, move |querier, active, runtime| {
+            let (source, mut response) =
+                (querier.source(active).with_rollups(resolution == Resolution::Auto), Vec::new());
+            for query in queries {
+                let found = select(&source, query, &external, active, runtime)?;
+                let result = encode_samples(found, active)?;
+                // The copy briefly holds the result twice.
+                active.budget.charge(result.len() as u64)?;
+                encode_nested(1, &result, &mut response);
+                active.budget.release(result.len() as u64);
+            }
+            // Reading is over, so only the response stays charged.
+            active.budget.set_held(response.len() as u64);
+            Ok(response)
+        })
+        .await
+    }
+
+    /// Streams `ChunkedReadResponse` frames as they are produced. The last item may be an error.
+    pub fn read_chunks(
+        self: &Arc<Self>,
+        reader: &Reader,
+        job: QueryJob,
+        queries: Vec<ReadQuery>,
+        ReadOptions { external, resolution }: ReadOptions,
+    ) -> mpsc::Receiver<Result<Bytes, Error>> {
+        let (frames, receiver) = mpsc::channel(BUFFERED_FRAMES);
+        let (this, error_sender) = (Arc::clone(self), frames.clone());
+        let reader = Reader { is_server: true, ..reader.clone() };
+        spawn(async move {
+            let work = this.job(&reader, job, None, move |querier, active, runtime| {
+                let source = querier.source(active).with_rollups(resolution == Resolution::Auto);
+                queries.into_iter().enumerate().try_for_each(|(index, query)| {
+                    let found = select(&source, query, &external, active, runtime)?;
+                    send_chunks(found, index as i64, active, &|frame| send(&frames, frame, active, runtime))
+                })
+            });
+            // If the receiver closes, the job is dropped, which cancels it.
+            let outcome = tokio::select! {
+                outcome = work => outcome.map(|_| ()),
+                () = error_sender.closed() => return,
+            };
+            if let Err(e) = outcome {
+                // The receiver may be gone, in which case the error is irrelevant.
+                let _ = error_sender.send(Err(e)).await;
+            }
+        });
+        receiver
+    }
+}
+
+fn select(
+    source: &TenantSource,
+    query: ReadQuery,
+    external: &Labels,
+    active: &ActiveQuery,
+    runtime: &Handle,
+) -> Result<SeriesSet, Error> {
+    if query.range.is_empty() {
+        return Ok(SeriesSet::default());
+    }
+    // The limit on a query's length applies only to the part of the range that the tenant's limits let it read.
+    if let Some(range) = active.budget.visible(query.range) {
+        check_length(&source.querier.config.limits_of(&active.job.tenant), range.start, range.end)?;
+    }
+    let matchers = query.matchers.into_iter().map(|matcher| for_stored_series(matcher, external)).collect();
+    let request = SelectRequest { matchers, sight: query.range.into() };
+    let found = runtime.wait_for(source.select(&request))?;
+    // The protocol cannot warn.
+    if source.reads_rollups() && found.warnings.iter().any(|warning| warning == EXPIRED_WARNING) {
+        let message =
+            "raw samples in this range have expired, and remote read cannot return their rollups: start later";
+        return Err(Error::new(Kind::Expired, message));
+    }
+    active.record_cost(|s| s.series += found.series.len() as u64);
+    active.budget.charge((found.series.len() * external.canonical().len()) as u64)?;
+    Ok(SeriesSet { series: all_outgoing(found.series, external, query.range), warnings: found.warnings })
+}
+
+/// Calls `visit` for every sample of a series with its columns, index and histogram, if any.
+fn for_each_sample(
+    cursor: &mut dyn SampleCursor,
+    active: &ActiveQuery,
+    columns: &mut Columns,
+    mut visit: impl FnMut(&Columns, usize, Option<&Histogram>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    while cursor.next(columns)? {
+        // Charging zero bytes checks for cancellation.
+        active.budget.charge(0)?;
+        active.record_cost(|s| s.samples += columns.len() as u64);
+        let mut histograms = columns.histograms.iter().peekable();
+        for i in 0..columns.len() {
+            let histogram = histograms.next_if(|(at, _)| *at as usize == i).map(|(_, h)| &**h);
+            visit(columns, i, histogram)?;
+        }
+    }
+    Ok(())
+}
+
+/// Encodes a `QueryResult`. A series' samples are charged while they are collected and released once encoded.
+fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Error> {
+    let (mut out, mut columns, mut sample_count) = (Vec::new(), Columns::default(), 0);
+    for mut series in found.series {
+        let mut encoded_series = wire::TimeSeries { labels: labels_of(&series.labels), ..wire::TimeSeries::default() };
+        let mut charged_bytes = 0;
+        for_each_sample(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
+            sample_count += 1;
+            if sample_count > MAX_SAMPLES {
+                return Err(Error::new(Kind::Invalid, format!("exceeded sample limit ({MAX_SAMPLES})")));
+            }
+            let timestamp = columns.timestamps[i];
+            match histogram {
+                Some(h) => {
+                    let bytes = (2 * size_of::<wire::Histogram>() + h.heap_bytes()) as u64;
+                    active.budget.charge(bytes)?;
+                    charged_bytes += bytes;
+                    encoded_series.histograms.push(histogram_of(timestamp, h));
+                }
+                None => {
+                    if encoded_series.samples.len() == encoded_series.samples.capacity() {
+                        // The `Vec` doubles, and both allocations exist while it grows.
+                        let bytes = (size_of::<wire::Sample>() * (2 * encoded_series.samples.len()).max(4)) as u64;
+                        active.budget.charge(bytes)?;
+                        charged_bytes += bytes;
+                    }
+                    encoded_series.samples.push(wire::Sample { timestamp, value: columns.values[i] });
+                }
+            }
+            Ok(())
+        })?;
+        if !encoded_series.samples.is_empty() || !encoded_series.histograms.is_empty() {
+            let bytes = encoded_series.encoded_len() as u64;
+            // The series is encoded and then copied, and the output buffer may double too.
+            active.budget.charge(3 * bytes)?;
+            encode_nested(1, &encode_series(&encoded_series, bytes as usize), &mut out);
+            active.budget.release(2 * bytes);
+        }
+        active.budget.release(charged_bytes);
+    }
+    Ok(out)
+}
+
+/// Like `encode_to_vec`, but keeps -0.
+fn encode_series(series: &wire::TimeSeries, capacity: usize) -> Vec<u8> {
+    let mut out = Vec::with_capacity(capacity);
+    message::encode_repeated(1, &series.labels, &mut out);
+    series.samples.iter().for_each(|sample| encode_signed(2, sample, (1, sample.value), &mut out));
+    series.histograms.iter().for_each(|histogram| encode_signed(4, histogram, (3, histogram.sum), &mut out));
+    out
+}
+
+fn send_chunks(
+    found: SeriesSet,
+    query_index: i64,
+    active: &ActiveQuery,
+    send: &dyn Fn(Bytes) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut columns = Columns::default();
+    for mut series in found.series {
+        let mut frame = ChunkFrame { labels: labels_of(&series.labels), chunks: Vec::new(), bytes: 0, query_index };
+        let mut encoder = PrometheusEncoder::default();
+        for_each_sample(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
+            let t = columns.timestamps[i];
+            let full_chunk = match histogram {
+                Some(h) => encoder.push_histogram(t, h),
+                None => encoder.push_float(t, columns.values[i]),
+            };
+            if let Some(chunk) = full_chunk {
+                frame.push(chunk);
+                if frame.bytes >= FRAME_BYTES {
+                    return send(frame.take());
+                }
+            }
+            Ok(())
+        })?;
+        if let Some(chunk) = encoder.finish() {
+            frame.push(chunk);
+            send(frame.take())?;
+        }
+    }
+    Ok(())
+}
+
+fn send(
+    frames: &mpsc::Sender<Result<Bytes, Error>>,
+    frame: Bytes,
+    active: &ActiveQuery,
+    runtime: &Handle,
+) -> Result<(), Error> {
+    let cancelled_error = || Error::new(Kind::Cancelled, "remote read cancelled or client disconnected");
+    runtime.wait_for(async {
+        tokio::select! {
+            biased;
+            () = active.stop.cancelled() => Err(cancelled_error()),
+            sent = frames.send(Ok(frame)) => sent.map_err(|_| cancelled_error()),
+        }
+    })
+}
+
+/// Buffered chunks of one series.
+struct ChunkFrame {
+    labels: Vec<wire::Label>,
+    chunks: Vec<wire::Chunk>,
+    bytes: usize,
+    query_index: i64,
+}
+
+impl ChunkFrame {
+    fn push(&mut self, chunk: PrometheusChunk) {
+        self.bytes += chunk.bytes.len();
+        let PrometheusChunk { min_t, max_t, encoding, bytes } = chunk;
+        self.chunks.push(wire::Chunk { min_time_ms: min_t, max_time_ms: max_t, r#type: encoding as i32, data: bytes });
+    }
+
+    /// Drains the frame and encodes it as length, CRC-32C and message.
+    fn take(&mut self) -> Bytes {
+        self.bytes = 0;
+        let chunks = std::mem::take(&mut self.chunks);
+        let series = wire::ChunkedSeries { labels: self.labels.clone(), chunks };
+        let response = wire::ChunkedReadResponse { chunked_series: vec![series], query_index: self.query_index };
+        let encoded = response.encode_to_vec();
+        let mut frame = Vec::with_capacity(encoded.len() + 16);
+        encode_varint(encoded.len() as u64, &mut frame);
+        frame.extend_from_slice(&crc32c::crc32c(&encoded).to_be_bytes());
+        frame.extend_from_slice(&encoded);
+        frame.into()
+    }
+}
+
+fn labels_of(labels: &Labels) -> Vec<wire::Label> {
+    labels.iter().map(|(name, value)| wire::Label { name: name.to_owned(), value: value.to_owned() }).collect()
+}
+
+pub fn histogram_of(timestamp: i64, h: &Histogram) -> wire::Histogram {
+    use wire::histogram::{Count, ZeroCount};
+    let spans = |spans: &[metrolith_model::Span]| {
+        spans.iter().map(|s| wire::BucketSpan { offset: s.offset, length: s.length }).collect()
+    };
+    let mut out = wire::Histogram {
+        sum: h.sum,
+        schema: h.schema,
+        zero_threshold: h.zero_threshold,
+        negative_spans: spans(&h.negative_spans),
+        positive_spans: spans(&h.positive_spans),
+        reset_hint: h.reset_hint as i32,
+        timestamp,
+        custom_values: h.custom_values.clone(),
+        ..wire::Histogram::default()
+    };
+    if h.integer {
+        (out.count, out.zero_count) =
+            (Some(Count::CountInt(h.count as u64)), Some(ZeroCount::ZeroCountInt(h.zero_count as u64)));
+        (out.negative_deltas, out.positive_deltas) = (deltas(&h.negative), deltas(&h.positive));
+    } else {
+        (out.count, out.zero_count) = (Some(Count::CountFloat(h.count)), Some(ZeroCount::ZeroCountFloat(h.zero_count)));
+        (out.negative_counts, out.positive_counts) = (h.negative.clone(), h.positive.clone());
+    }
+    out
+}
+
+fn deltas(counts: &[f64]) -> Vec<i64> {
+    let previous = std::iter::once(0.0).chain(counts.iter().copied());
+    counts.iter().zip(previous).map(|(count, previous)| *count as i64 - previous as i64).collect()
+}

@@ -1,0 +1,294 @@
+//! Sums the series, samples and bytes that tenants store in heads and blocks, by row and by day.
+//!
+//! *Terms:* a *row* is a tenant, or a value of one label. A *span* is the time from the first to the last sample of a
+//! chunk, of a block, or of a series in a block.
+//!
+//! *Invariants:*
+//! - No sample is decoded. A span that crosses midnight or an end of the range is divided in proportion to time, and
+//!   [`Usage`] reports that.
+//! - Blocks are opened only if the request has a label or matchers. Otherwise the catalog has all figures.
+//! - Heads count once, not once per replica.
+//!
+//! *Not here:* the share of a series in a block (`block::read::usage`), sorting and JSON (`api::http::status::usage`).
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use hashbrown::HashMap;
+
+use super::metric_series::SERIES_HASH_BYTES;
+use crate::error::storage_error;
+use crate::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
+use crate::querier::Querier;
+use crate::remote::wire::HeadQuery;
+use crate::storage::blocks::read_error;
+use crate::storage::heads::LocalShards;
+use metrolith_catalog::store::catalog::Block;
+use metrolith_model::error::Error;
+use metrolith_model::time::DAY_MS;
+use metrolith_model::{Matcher, TenantId, TimeRange};
+use metrolith_storage::block::{self, OpenBlock, SeriesRow, SeriesUsage};
+use metrolith_storage::head::{HeadPartKind, HeadReader, Outline, Reduction};
+
+const BLOCKS_IN_FLIGHT: usize = 4;
+
+#[derive(Debug, Clone)]
+pub struct UsageRequest {
+    /// The label whose values are the rows; `None` for one row per tenant.
+    pub label: Option<String>,
+    pub matchers: Vec<Matcher>,
+    pub range: TimeRange,
+    pub includes_heads: bool,
+}
+
+impl UsageRequest {
+    fn label_name(&self) -> &str {
+        self.label.as_deref().unwrap_or_default()
+    }
+
+    /// Whether the series of blocks are read.
+    pub fn opens_blocks(&self) -> bool {
+        self.label.is_some() || !self.matchers.is_empty()
+    }
+}
+
+/// Samples and bytes. They are fractional because spans are divided.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Volume {
+    pub head_samples: f64,
+    /// The samples of raw blocks; rollups hold only copies.
+    pub block_samples: f64,
+    /// The size of the compressed chunks, without the index.
+    pub head_bytes: f64,
+    pub block_bytes: f64,
+    pub rollup_bytes: f64,
+}
+
+impl Volume {
+    fn in_block(block: &Block, samples: u64, bytes: f64) -> Self {
+        match block.is_rollup() {
+            true => Self { rollup_bytes: bytes, ..Self::default() },
+            false => Self { block_samples: samples as f64, block_bytes: bytes, ..Self::default() },
+        }
+    }
+
+    pub fn samples(&self) -> f64 {
+        self.head_samples + self.block_samples
+    }
+
+    pub fn bytes(&self) -> f64 {
+        self.head_bytes + self.block_bytes + self.rollup_bytes
+    }
+
+    fn add(&mut self, other: &Self, share: f64) {
+        self.head_samples += other.head_samples * share;
+        self.block_samples += other.block_samples * share;
+        self.head_bytes += other.head_bytes * share;
+        self.block_bytes += other.block_bytes * share;
+        self.rollup_bytes += other.rollup_bytes * share;
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct UsageRow {
+    /// Distinct series in heads and blocks; 0 unless the request opens blocks.
+    pub series: u64,
+    pub head_series: u64,
+    pub volume: Volume,
+}
+
+#[derive(Debug, Default)]
+pub struct Usage {
+    pub rows: HashMap<String, UsageRow>,
+    /// By the start of the day (UTC) in milliseconds.
+    pub days: BTreeMap<i64, Volume>,
+    /// Whether a span with samples crosses an end of the range.
+    pub has_cut_samples: bool,
+    /// Whether any span, also that of a rollup, crosses an end of the range.
+    pub has_cut_bytes: bool,
+    /// Whether a span crosses midnight.
+    pub has_divided_days: bool,
+    /// Whether a block still holds deleted samples.
+    pub has_pending_deletes: bool,
+    /// The tenants that could not be read. No figure includes them.
+    pub failed: Vec<(TenantId, Error)>,
+}
+
+impl Usage {
+    /// The sum of all rows.
+    pub fn sum(&self) -> UsageRow {
+        let mut sum = UsageRow::default();
+        for row in self.rows.values() {
+            sum.series += row.series;
+            sum.head_series += row.head_series;
+            sum.volume.add(&row.volume, 1.0);
+        }
+        sum
+    }
+}
+
+/// Adds the usage of one tenant to a [`Usage`].
+struct UsageCounter<'a> {
+    usage: &'a mut Usage,
+    tenant: &'a TenantId,
+    request: &'a UsageRequest,
+    /// The hashes of the series counted so far.
+    seen: HashSet<u64>,
+    charges: BatchedCharge<'a>,
+}
+
+impl<'a> UsageCounter<'a> {
+    fn new(usage: &'a mut Usage, tenant: &'a TenantId, request: &'a UsageRequest, budget: &'a QueryBudget) -> Self {
+        Self { usage, tenant, request, seen: HashSet::new(), charges: BatchedCharge::new(budget) }
+    }
+
+    fn row(&mut self, name: &str) -> Result<&mut UsageRow, Error> {
+        // A map that grows briefly holds its entries three times.
+        let bytes =
+            if self.usage.rows.contains_key(name) { 0 } else { 3 * size_of::<(String, UsageRow)>() + name.len() };
+        self.charges.charge(bytes as u64)?;
+        Ok(self.usage.rows.entry_ref(name).or_default())
+    }
+
+    /// Counts a series unless it was seen before, and returns its row.
+    fn series_row(&mut self, value: &str, hash: u64) -> Result<&mut UsageRow, Error> {
+        let is_new = self.request.opens_blocks() && self.seen.insert(hash);
+        self.charges.charge(if is_new { SERIES_HASH_BYTES } else { 0 })?;
+        let (tenant, request) = (self.tenant, self.request);
+        let row = self.row(if request.label.is_some() { value } else { tenant.as_str() })?;
+        row.series += u64::from(is_new);
+        Ok(row)
+    }
+
+    /// Adds the volume of a span to its days, and returns the part that lies in the range.
+    fn add_to_days(&mut self, span: TimeRange, volume: Volume) -> Result<Volume, Error> {
+        let mut in_range = Volume::default();
+        let Some(counted) = span.intersection(self.request.range) else { return Ok(in_range) };
+        let length = |range: TimeRange| range.end.abs_diff(range.start) as f64 + 1.0;
+        let [first_day, last_day] = [counted.start, counted.end].map(|t| t.div_euclid(DAY_MS));
+        self.usage.has_cut_bytes |= counted != span;
+        self.usage.has_cut_samples |= counted != span && volume.samples() > 0.0;
+        self.usage.has_divided_days |= first_day != last_day;
+        for start in (first_day..=last_day).map(|day| day.saturating_mul(DAY_MS)) {
+            let part = TimeRange::new(start.max(counted.start), start.saturating_add(DAY_MS - 1).min(counted.end));
+            if !self.usage.days.contains_key(&start) {
+                self.charges.charge(2 * size_of::<(i64, Volume)>() as u64)?;
+            }
+            self.usage.days.entry(start).or_default().add(&volume, length(part) / length(span));
+        }
+        in_range.add(&volume, length(counted) / length(span));
+        Ok(in_range)
+    }
+
+    fn add_head_series(&mut self, Outline { hash, value, spans }: Outline<'_>) -> Result<(), Error> {
+        let mut total = Volume::default();
+        for span in spans {
+            let (head_samples, head_bytes) = (span.samples as f64, span.bytes as f64);
+            total.add(&self.add_to_days(span.range, Volume { head_samples, head_bytes, ..Volume::default() })?, 1.0);
+        }
+        let row = self.series_row(value, hash)?;
+        row.head_series += 1;
+        row.volume.add(&total, 1.0);
+        Ok(())
+    }
+
+    fn add_whole_block(&mut self, block: &Block) -> Result<(), Error> {
+        let volume = Volume::in_block(block, block.tags.samples, block.bytes() as f64);
+        let (volume, tenant) = (self.add_to_days(block.tags.range, volume)?, self.tenant);
+        self.row(tenant.as_str())?.volume.add(&volume, 1.0);
+        Ok(())
+    }
+
+    async fn add_block_series(
+        &mut self,
+        block: &Block,
+        reader: &OpenBlock,
+        shares: &[SeriesUsage],
+    ) -> Result<(), Error> {
+        let (request, shared_bytes) = (self.request, SeriesUsage::shared_bytes(shares, block.bytes()));
+        let mut add = |series: SeriesRow| -> block::Result<()> {
+            let Some(share) = shares.get(series.id as usize) else { return Ok(()) };
+            let volume = Volume::in_block(block, share.samples, share.value_bytes + shared_bytes);
+            let volume = self.add_to_days(series.span, volume).map_err(block::Error::Refused)?;
+            let row = self.series_row(series.labels.get(request.label_name()), series.hash);
+            row.map_err(block::Error::Refused)?.volume.add(&volume, 1.0);
+            Ok(())
+        };
+        reader.for_each_series(&request.matchers, request.range, &mut add).await.map_err(read_error)
+    }
+}
+
+impl Querier {
+    /// Sums the usage of a tenant. The caller clips the range to what the tenant may read.
+    #[metrolith_macros::boxed]
+    pub async fn usage(&self, tenant: &TenantId, request: &UsageRequest, budget: &QueryBudget) -> Result<Usage, Error> {
+        let request = &UsageRequest { matchers: cancellable(&request.matchers, budget), ..request.clone() };
+        let (local, mut usage) = (self.barrier().await.sequential(), Usage::default());
+        self.count_usage(&local, UsageCounter::new(&mut usage, tenant, request, budget), budget).await?;
+        // A cancelled regex matcher returns unreliable matches.
+        budget.check()?;
+        Ok(usage)
+    }
+
+    /// Sums the usage of `tenants`, one row each. A tenant that cannot be read is listed in [`Usage::failed`].
+    #[metrolith_macros::boxed]
+    pub async fn usage_by_tenant(
+        &self,
+        tenants: &BTreeSet<TenantId>,
+        (range, includes_heads): (TimeRange, bool),
+        budget: &QueryBudget,
+    ) -> Result<Usage, Error> {
+        let request = &UsageRequest { label: None, matchers: Vec::new(), range, includes_heads };
+        let (local, mut usage) = (self.barrier().await.sequential(), Usage::default());
+        for tenant in tenants {
+            let days_before = usage.days.clone();
+            let counter = UsageCounter::new(&mut usage, tenant, request, budget);
+            let counted = self.count_usage(&local, counter, budget).await;
+            budget.check()?;
+            if let Err(error) = counted {
+                usage.rows.remove(tenant.as_str());
+                usage.days = days_before;
+                usage.failed.push((tenant.clone(), error));
+            }
+        }
+        Ok(usage)
+    }
+
+    async fn count_usage(
+        &self,
+        local: &LocalShards,
+        mut counter: UsageCounter<'_>,
+        budget: &QueryBudget,
+    ) -> Result<(), Error> {
+        let (tenant, request, range) = (counter.tenant, counter.request, counter.request.range);
+        let kind = if request.includes_heads { HeadPartKind::Samples } else { HeadPartKind::Tenant };
+        let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| match request.includes_heads {
+            true => head.outlines(matchers, range, request.label_name(), |outline| counter.add_head_series(outline)),
+            false => Ok(()),
+        };
+        let reduction = request.includes_heads.then(|| Reduction::Outlines(request.label_name()));
+        let query = HeadQuery { tenant, kind, reduction, matchers: &request.matchers, range };
+        let (heads, blocks) = self.read(local, query, budget, read_head).await?;
+        heads.into_iter().try_for_each(|head| head.found)?;
+        let blocks: Vec<Arc<Block>> = [blocks.raw, blocks.rollups].concat();
+        counter.usage.has_pending_deletes |= blocks.iter().any(|block| block.has_pending_deletes());
+        if !request.opens_blocks() {
+            return blocks.iter().try_for_each(|block| counter.add_whole_block(block));
+        }
+        let open = |block: Arc<Block>| async move {
+            let (reader, mut charge) = (self.blocks.open_lazily(&block).await?, ChargeGuard::new(budget));
+            let mut shares = Vec::new();
+            if reader.has_series(&request.matchers, range, &|_| true).await.map_err(storage_error)? {
+                charge.charge((reader.series_count() * size_of::<SeriesUsage>()) as u64)?;
+                shares = reader.usage().await.map_err(storage_error)?;
+            }
+            Ok::<_, Error>((block, reader, shares, charge))
+        };
+        let mut opened = stream::iter(blocks).map(open).buffered(BLOCKS_IN_FLIGHT);
+        while let Some((block, reader, shares, _charge)) = opened.try_next().await? {
+            counter.add_block_series(&block, &reader, &shares).await?;
+        }
+        Ok(())
+    }
+}
