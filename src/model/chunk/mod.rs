@@ -32,6 +32,7 @@ pub mod prometheus;
 mod quotient;
 mod split;
 pub mod starts;
+pub mod tsdb;
 
 pub use error::Error;
 pub use float::FloatEncoder;

@@ -1,4 +1,4 @@
-//! Encodes chunks in the Prometheus TSDB format, for remote read and for exports. The decoder is in `transfer::tsdb`.
+//! Encodes chunks in the Prometheus TSDB format, for remote read and for exports. The decoder is in `tsdb`.
 //!
 //! *Invariants:*
 //! - A chunk holds at most [`MAX_SAMPLES`] samples of one kind.

@@ -19,12 +19,12 @@ use crate::storage::merge::{SampleRun, merge};
 use metrolith_formats::proto::prometheus as wire;
 use metrolith_formats::proto::prometheus::read_request::ResponseType;
 use metrolith_ingest::decode::{DecodeLimits, Decoder, WriteProtocol};
+use metrolith_model::chunk::tsdb;
 use metrolith_model::error::{Error, Kind};
 use metrolith_model::{Batch, Columns, Labels, MatchOp, Matcher, SeriesRow, TenantId, TimeRange};
 use metrolith_net::http_client::{Download, Request};
 use metrolith_promql::memory::cursor_over;
 use metrolith_promql::source::{SampleCursor, SelectedSeries};
-use metrolith_transfer::tsdb::decode_chunk;
 
 /// A series with its cursor, apart from its labels and chunks.
 const SERIES_BYTES: u64 = 256;
@@ -231,7 +231,7 @@ impl SampleCursor for ChunkCursor {
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
         while let Some(chunk) = self.chunks.get(self.next) {
             self.next += 1;
-            decode_chunk(u8::try_from(chunk.r#type).unwrap_or(0), &chunk.data, out)
+            tsdb::decode(u8::try_from(chunk.r#type).unwrap_or(0), &chunk.data, out)
                 .map_err(|e| Error::new(Kind::Corrupt, format!("{} has sent a damaged chunk: {e}", self.source)))?;
             keep_ascending(out, self.range);
             if let Some(last) = out.timestamps.last() {

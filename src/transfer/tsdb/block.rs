@@ -12,8 +12,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use super::chunks::{self, ChunkReader};
-use super::codes::Decoded;
+use super::chunks::ChunkReader;
 use super::file::{Buffer, Input};
 use super::index::{ChunkMeta, Entry, Index};
 use super::merge::{merge, trim};
@@ -21,6 +20,7 @@ use super::ranges::RangeSet;
 use super::subset::Subset;
 use super::tombstones::Tombstones;
 use crate::{Error, Series};
+use metrolith_model::chunk::tsdb::Decoded;
 use metrolith_model::cold::CollectTree;
 use metrolith_model::{Columns, Labels, TimeRange};
 use metrolith_storage::block::order::Key;
@@ -87,7 +87,7 @@ impl TsdbBlock {
             for entry in entries {
                 let mut more = Columns::default();
                 scan.for_each_chunk(entry, &mut damage, &mut |encoding, data, deleted| {
-                    chunks::decode(encoding, data, &mut decoded)?;
+                    metrolith_model::chunk::tsdb::decode(encoding, data, &mut decoded)?;
                     trim(&mut decoded, range, deleted);
                     merge(&mut more, &decoded);
                     Ok(())

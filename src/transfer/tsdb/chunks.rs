@@ -2,13 +2,10 @@
 
 use std::path::Path;
 
-use super::codes::Decoded;
 use super::file::{Buffer, Input};
-use super::histograms::Variant;
 use super::index::ChunkMeta;
-use super::{floats, histograms};
 use crate::Error;
-use metrolith_model::Columns;
+use metrolith_model::chunk::tsdb::Decoded;
 
 const MAGIC: [u8; 4] = [0x85, 0xbd, 0x40, 0xdd];
 /// How far to read past the start of the last chunk that is wanted. The index does not give its length.
@@ -72,20 +69,4 @@ impl ChunkFile {
 /// instead, so it reads the wrong files if one is missing.
 fn file_name(number: u32) -> String {
     format!("{:06}", u64::from(number) + 1)
-}
-
-/// Replaces `out` with the samples in the data of a chunk. Their timestamps never descend, but may repeat.
-pub fn decode(encoding: u8, data: &[u8], out: &mut Columns) -> Decoded<()> {
-    out.clear();
-    match encoding {
-        1 => floats::decode_xor(data, out),
-        2 => histograms::decode(data, Variant { is_integer: true, has_starts: false }, out),
-        3 => histograms::decode(data, Variant { is_integer: false, has_starts: false }, out),
-        4 => floats::decode_xor2(data, out),
-        5 => histograms::decode(data, Variant { is_integer: true, has_starts: true }, out),
-        6 => histograms::decode(data, Variant { is_integer: false, has_starts: true }, out),
-        0xff => Err("the chunk is downsampled, but its block is not".into()),
-        _ => Err(format!("chunk encoding {encoding} is not supported")),
-    }?;
-    if out.timestamps.is_sorted() { Ok(()) } else { Err("the timestamps go backwards".into()) }
 }

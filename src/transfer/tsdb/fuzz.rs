@@ -5,7 +5,7 @@ use super::index::{Index, Symbols, find_list_of_all_series, parse_chunks};
 use super::merge::{merge, trim};
 use super::ranges::RangeSet;
 use super::tombstones::Tombstones;
-use super::{BlockMeta, Subset, chunks};
+use super::{BlockMeta, Subset};
 use metrolith_model::{Columns, Labels, TimeRange};
 
 /// Feeds `bytes` to every decoder. A fuzzer cannot guess a CRC, so the decoders behind one are also called directly.
@@ -26,7 +26,7 @@ pub fn decode_arbitrary(bytes: &[u8]) {
     let _ = crate::rollups::parse_line(bytes);
     let (mut decoded, mut merged) = (Columns::default(), Columns::default());
     for encoding in 1..=6 {
-        if chunks::decode(encoding, bytes, &mut decoded).is_ok() {
+        if metrolith_model::chunk::tsdb::decode(encoding, bytes, &mut decoded).is_ok() {
             trim(&mut decoded, TimeRange::all(), RangeSet::EMPTY);
             merge(&mut merged, &decoded);
         }

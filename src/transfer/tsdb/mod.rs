@@ -18,14 +18,11 @@
 
 mod block;
 mod chunks;
-mod codes;
 mod downsampled;
 mod file;
-mod floats;
 #[cfg(any(test, feature = "testkit"))]
 mod fuzz;
 mod head;
-mod histograms;
 mod index;
 mod merge;
 mod meta;
@@ -36,7 +33,6 @@ mod subset;
 mod tombstones;
 
 pub use block::{Damage, TsdbBlock};
-pub use chunks::decode as decode_chunk;
 pub use downsampled::{DownsampledBlock, read_rollups};
 #[cfg(any(test, feature = "testkit"))]
 pub use fuzz::decode_arbitrary;

@@ -15,7 +15,7 @@ use std::ops::ControlFlow;
 use proptest::prelude::*;
 
 use self::fixture::{Fixture, floats, histograms, labels, read, try_read};
-use super::{TsdbBlock, chunks, decode_arbitrary};
+use super::{TsdbBlock, decode_arbitrary};
 use metrolith_model::ResetHint::{Gauge, NotReset, Reset, Unknown};
 use metrolith_model::chunk::bits::{FreeBits, push_bits};
 use metrolith_model::{Columns, Histogram, Labels, ResetHint, STALE_NAN_BITS, Span, TimeRange, stale_nan};
@@ -43,7 +43,7 @@ fn bits(fields: &[(u64, u32)]) -> Vec<u8> {
 
 fn decode(encoding: u8, data: &[u8]) -> Result<Columns, String> {
     let mut out = Columns::default();
-    chunks::decode(encoding, data, &mut out).map(|()| out)
+    metrolith_model::chunk::tsdb::decode(encoding, data, &mut out).map(|()| out)
 }
 
 proptest! {

@@ -5,11 +5,10 @@
 
 use super::floats::{self, FloatWindow};
 use super::histograms::{self, HistogramWindow};
-use crate::tsdb::chunks;
-use crate::tsdb::codes::Decoded;
 use crate::tsdb::file::Fields;
 use crate::tsdb::merge::trim;
 use crate::tsdb::ranges::RangeSet;
+use metrolith_model::chunk::tsdb::Decoded;
 use metrolith_model::time::HOUR_MS;
 use metrolith_model::{Columns, TimeRange};
 
@@ -131,7 +130,7 @@ fn part(fields: &mut Fields<'_>) -> Decoded<Columns> {
 
 fn decode_part(encoding: u8, data: &[u8]) -> Decoded<Columns> {
     let mut samples = Columns::default();
-    chunks::decode(encoding, data, &mut samples)?;
+    metrolith_model::chunk::tsdb::decode(encoding, data, &mut samples)?;
     let is_plausible = samples.timestamps.iter().all(|t| t.unsigned_abs() < MAX_TIME_MS);
     if is_plausible { Ok(samples) } else { Err("a timestamp is out of range".into()) }
 }

@@ -4,8 +4,8 @@
 //!
 //! *Not here:* framing and compression (`segment`), what the items do (`replay`).
 
-use crate::tsdb::codes::Decoded;
 use crate::tsdb::file::Fields;
+use metrolith_model::chunk::tsdb::Decoded;
 use metrolith_model::{Histogram, ResetHint, Span, TimeRange, is_stale};
 
 const SERIES: u8 = 1;

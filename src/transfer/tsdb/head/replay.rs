@@ -13,12 +13,12 @@ use super::chunk_files::{self, HeadChunk};
 use super::logged::LoggedSamples;
 use super::records::{self, Item, Sample, Value};
 use super::segment::read_segment;
+use crate::tsdb::Damage;
 use crate::tsdb::file::{Buffer, Fields};
 use crate::tsdb::index::build_labels;
 use crate::tsdb::merge::{merge, trim};
 use crate::tsdb::ranges::RangeSet;
 use crate::tsdb::subset::{Allowance, Subset};
-use crate::tsdb::{Damage, chunks};
 use crate::{Error, Series};
 use metrolith_model::cold::Tree;
 use metrolith_model::time::WINDOW_MS;
@@ -184,7 +184,7 @@ impl<'a> TsdbHead<'a> {
         for chunk in entry.chunks.iter().filter(|c| c.is_out_of_order == is_out_of_order && c.range.overlaps(&range)) {
             let mut buffer = Buffer::default();
             let data = buffer.read(&self.files.chunks[chunk.file as usize], chunk.offset.into(), chunk.len.into())?;
-            match chunks::decode(chunk.encoding, data, &mut decoded) {
+            match metrolith_model::chunk::tsdb::decode(chunk.encoding, data, &mut decoded) {
                 Ok(()) => {
                     trim(&mut decoded, range, RangeSet::EMPTY);
                     merge(samples, &decoded);

@@ -8,8 +8,8 @@ use std::io::Read;
 
 use super::files::SCAN_BYTES;
 use crate::Error;
-use crate::tsdb::codes::Decoded;
 use crate::tsdb::file::{Buffer, Fields, Input};
+use metrolith_model::chunk::tsdb::Decoded;
 
 pub(super) const PAGE_BYTES: u64 = 32 << 10;
 /// Bounds decompression. A record holds one scrape or request.

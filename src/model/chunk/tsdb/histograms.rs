@@ -13,8 +13,8 @@
 use std::sync::Arc;
 
 use super::codes::{Decoded, Starts, Xor, check_count, check_end, varbit, varbit_unsigned};
-use metrolith_model::chunk::bits::BitReader;
-use metrolith_model::{Columns, Histogram, ResetHint, Span, is_stale};
+use crate::chunk::bits::BitReader;
+use crate::{Columns, Histogram, ResetHint, Span, is_stale};
 
 /// All integers up to this value are exact as `f64`.
 const MAX_EXACT_COUNT: i64 = 1 << 53;

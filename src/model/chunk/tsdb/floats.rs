@@ -3,8 +3,8 @@
 //! *Terms:* a *window* is the range of bits in which a float differs from its predecessor, as in Gorilla compression.
 
 use super::codes::{Decoded, Starts, Xor, check_count, check_end, signed, unary, uvarint, varint};
-use metrolith_model::chunk::bits::{BitReader, sign_extend};
-use metrolith_model::{Columns, is_stale, stale_nan};
+use crate::chunk::bits::{BitReader, sign_extend};
+use crate::{Columns, is_stale, stale_nan};
 
 /// Decodes an XOR chunk into `out`, which must be empty. Nearly all the time of reading a block is spent here.
 pub(super) fn decode_xor(data: &[u8], out: &mut Columns) -> Decoded<()> {

@@ -9,11 +9,11 @@
 //!
 //! *Not here:* the order of these codes in a chunk (`floats`, `histograms`).
 
-use metrolith_model::chunk::bits::BitReader;
-use metrolith_model::codec::{read_varint, unzigzag};
+use crate::chunk::bits::BitReader;
+use crate::codec::{read_varint, unzigzag};
 
 /// The result of decoding. The error says what is wrong with the chunk.
-pub(super) type Decoded<T> = Result<T, String>;
+pub type Decoded<T> = Result<T, String>;
 
 /// The width of a varbit, by the number of ones in its prefix.
 const VARBIT_WIDTHS: [u32; 9] = [0, 3, 6, 9, 12, 18, 25, 56, 64];
