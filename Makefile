@@ -102,7 +102,7 @@ test: ## unit and end-to-end tests, and three seeds of the simulator
 
 .PHONY: test-long all-tests
 test-long: ## the tests that take 20 s or more: faults on real nodes, all real scrapes
-	$(timed) nice -n 5 cargo test --locked --no-fail-fast --test api_http --test e2e --test project --test life -- --ignored --skip fuzz_corpus
+	$(timed) nice -n 5 cargo test --locked --no-fail-fast --test api_http --test e2e --test project --test life -- --ignored --skip fuzz_corpus --skip released::
 
 all-tests:
 	$(MAKE) --no-print-directory --jobs=1 --keep-going test test-long

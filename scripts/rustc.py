@@ -15,7 +15,8 @@ import sys
 
 LIMIT_MIB = 3072
 # Tests spend less time in these than optimising them takes.
-COLD_CRATES = ["metrolith", *(f"metrolith_{name}" for name in ("api", "config", "notify", "recovery", "transfer"))]
+COLD_PARTS = ("api", "config", "net", "recovery", "rules", "transfer")
+COLD_CRATES = ["metrolith", *(f"metrolith_{name}" for name in COLD_PARTS)]
 
 
 def option(arguments: list[str], name: str) -> str | None:

@@ -17,8 +17,8 @@
 //! *Invariants:* a request is acknowledged only when each of its samples is durable on a majority of its shard's
 //! replicas, stored in the bucket as history, dropped by HA deduplication, or reported as rejected.
 //!
-//! *Not here:* consensus (`raft`), in-memory storage (`head`), files (`block`). This crate connects those three, which
-//! are independent of each other.
+//! *Not here:* consensus (`raft`), in-memory storage (`storage::head`), files (`storage::block`). This crate connects
+//! those three, which are independent of each other.
 
 pub mod compact;
 pub mod relabel;

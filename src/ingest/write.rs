@@ -73,7 +73,8 @@ impl Ingest {
         write.store((batch, bounds), &mut outcome).await.map(|()| outcome)
     }
 
-    /// Stores an admitted remote-write request. `sender` is the client's address, if known.
+    /// Stores an admitted remote-write request in one call, for tests. `sender` is the client's address, if known.
+    #[cfg(any(test, feature = "testkit"))]
     pub async fn write(
         &self,
         permit: WritePermit<'_>,
@@ -104,6 +105,7 @@ impl Ingest {
     }
 
     /// Stores samples from an admitted dump. The tenant's limits apply, except that no sample is rejected as late.
+    #[cfg(any(test, feature = "testkit"))]
     pub async fn store_imported(&self, tenant: &TenantId, batch: &mut Batch) -> Result<WriteOutcome, IngestError> {
         let (write, mut outcome) = (Write::new(self, Origin::Import, tenant), WriteOutcome::default());
         write.store((batch, LabelBounds::UNKNOWN), &mut outcome).await.map(|()| outcome)

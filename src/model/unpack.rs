@@ -128,7 +128,7 @@ fn unpack_wide(packed: &[u8], width: usize, mut sums: Sums, out: &mut [i64]) {
 mod avx2 {
     use std::arch::x86_64::*;
 
-    use super::Sums;
+    use crate::unpack::Sums;
 
     /// Two deltas of this width fit into a word after a shift of up to six bits.
     const MAX_WIDTH: usize = 29;

@@ -1,4 +1,4 @@
-//! The PromQL parser, planner and query engine.
+//! The planner and the engine of PromQL.
 //!
 //! The engine computes all steps of one series at a time, and reads storage only through [`source::Source`]. Start with
 //! [`parse`] and [`exec::Engine`]. Where to look:

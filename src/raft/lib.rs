@@ -19,7 +19,8 @@
 //!
 //! *Invariants:* only this crate uses openraft's types. They are stored in our own encodings, never in openraft's.
 //!
-//! *Not here:* the meaning of entries (`ingest::shard::machine`, `meta::state`), which groups exist and where (`meta`).
+//! *Not here:* the meaning of entries (`ingest::shard::machine`, `catalog::meta::state`), which groups exist and where
+//! (`catalog::meta`).
 #![doc = include_str!("format.md")]
 
 pub mod peers;

@@ -18,7 +18,8 @@
 //! *Invariants:* a series has at most one sample per tick, whoever scrapes it. A move or a shutdown writes no stale
 //! marker.
 //!
-//! *Not here:* the settings (`config`), finding targets (`discovery`), the formats (`exposition`), HTTP (`api`).
+//! *Not here:* the settings (`config`), finding targets (`net::discovery`), the formats (`formats::exposition`), HTTP
+//! (`api`).
 
 // What is scraped.
 pub mod sending;

@@ -7,7 +7,8 @@
 //! *Invariants:* all input comes from outside. Malformed bytes give an [`Error`] that names the file and the place,
 //! never a panic, and memory use is bounded by the size of the input.
 //!
-//! *Not here:* Metrolith's own blocks (`block`), committing an import (`ingest::import`), the commands (`cli`).
+//! *Not here:* Metrolith's own blocks (`storage::block`), committing an import (`ingest::import`), the commands
+//! (`cli`).
 
 mod compression;
 pub mod dump;

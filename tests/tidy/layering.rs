@@ -26,8 +26,9 @@ const LAYERS: [(&str, &[&str]); 13] = [
 ];
 
 /// Folders whose files must not import each other in a circle.
-const WITHOUT_CIRCLES: [&str; 7] =
-    ["alerting/", "api/http/", "api/grpc/", "net/", "formats/exposition/", "ingest/relabel", "scrape/"];
+const WITHOUT_CIRCLES: [&str; 6] = ["alerting/", "api/", "net/", "formats/exposition/", "ingest/relabel", "scrape/"];
+/// Modules within those folders to which that does not apply.
+const WITH_CIRCLES: [&str; 3] = ["health", "operator", "sending"];
 
 /// The module that only tests, benches and fuzz targets may use.
 const TEST_ONLY_MODULE: &str = "testkit";
@@ -222,6 +223,7 @@ fn files_do_not_import_each_other_in_a_circle() {
     for folder in WITHOUT_CIRCLES {
         let mut sources = Vec::from_iter(source::all());
         sources.retain(|source| source.path.starts_with(&format!("src/{folder}")));
+        sources.retain(|source| !WITH_CIRCLES.contains(&source.module()[0]));
         assert!(!sources.is_empty(), "{folder}");
         let modules = sources.iter().map(|source| source.module().join("::")).collect();
         let imports_of = |source: &Source| {

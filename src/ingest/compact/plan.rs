@@ -36,11 +36,7 @@ pub const EIGHT_HOURS_MS: i64 = DAY_MS / 3;
 /// first length is only for tables whose retention is too short for the others.
 const PERIOD_LENGTHS_MS: [i64; 5] = [WINDOW_MS, EIGHT_HOURS_MS, DAY_MS, 7 * DAY_MS, 28 * DAY_MS];
 
-/// An output block ends once it has this many samples, which take about 200 MB.
-pub const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
-
-/// Sample limit for a version 1 block that spans more than a day. If no series share a timeline, a full scan holds one
-/// timestamp per sample in memory, and an older node refuses to hold more than 2²⁷.
+/// Sample limit for a merge of more than a day that has a block of version 1 among its inputs.
 pub const MAX_LONG_SAMPLES: u64 = 1 << 26;
 
 /// Limit on the input bytes for a block that spans more than a day. Native histogram samples are large, and a file

@@ -150,7 +150,7 @@ impl Shards {
     /// At the protocol `level` of splits, their leaders log it, so that it outlasts a restart.
     pub(crate) fn hand_over(&self, tenant: &TenantId, hashes: &[u64], to: Epoch, level: u32) -> Vec<u64> {
         for (group, state) in self.counting_states() {
-            // A follower may not have applied the seal yet, and a node of an earlier release names no epoch.
+            // A follower may not have applied the seal yet, and a node of 0.3.0 names no epoch.
             let has_ended = shard_of_group(group).is_some_and(|(epoch, _)| epoch < to);
             let known = {
                 let state = state.lock_read();

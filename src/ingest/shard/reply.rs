@@ -71,7 +71,6 @@ pub fn append_reply(sections: &[SectionReply]) -> Bytes {
             last = *row;
         }
     }
-    // Written last, because older releases stop reading before it.
     if sections.iter().any(|section| section.dropped_exemplars > 0) {
         sections.iter().for_each(|section| put_varint(&mut out, section.dropped_exemplars));
     }

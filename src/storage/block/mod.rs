@@ -58,10 +58,12 @@ pub use read::select::AllocationCheck;
 pub use read::sizes::{ColumnSize, FileSizes};
 pub use read::usage::SeriesUsage;
 pub use schema::FileKind;
-pub use write::finished::{EncodedBlock, EncodedFile, FileBounds};
+pub use write::finished::FileBounds;
 pub use write::finished::{FinishedBlock, FinishedFile};
 pub use write::options::WriterOptions;
 pub use write::spool::Scratch;
+#[cfg(any(test, feature = "testkit"))]
+pub use write::version_1::{EncodedBlock, EncodedFile};
 pub use write::writer::{BlockWriter, SeriesInput};
 
 pub use integrity::copies::{Damage, FileCache};

@@ -90,11 +90,13 @@ pub struct FileStats {
 }
 
 impl FileStats {
-    /// Extracts the row count and the bounds of `metric` and `series_hash` from a block file.
+    /// Like [`Self::of_finished`], for the tests of version 1.
+    #[cfg(any(test, feature = "testkit"))]
     pub fn of(file: &block::EncodedFile) -> Self {
         Self::of_bounds(file.rows, &file.stats)
     }
 
+    /// Extracts the row count and the bounds of `metric` and `series_hash` from a block file.
     pub fn of_finished(file: &block::FinishedFile) -> Self {
         Self::of_bounds(file.rows, &file.stats)
     }

@@ -6,11 +6,10 @@
 
 use std::io;
 
-use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::spool::Spool;
-use crate::block::{FileKind, StoredKind, Version};
+use crate::block::{StoredKind, Version};
 use metrolith_model::{BlockName, ShardKey};
 
 /// The bytes that are read at a time to hash a file.
@@ -33,41 +32,7 @@ pub struct FileBounds {
     pub samples: u64,
 }
 
-/// One file of a block.
-#[derive(Debug, Clone)]
-pub struct EncodedFile {
-    pub kind: FileKind,
-    /// The Parquet file.
-    pub bytes: Bytes,
-    pub rows: u64,
-    pub stats: FileBounds,
-}
-
-/// A finished block of version 1, in memory. It has no file for a [`FileKind`] without rows.
-#[derive(Debug, Clone)]
-pub struct EncodedBlock {
-    pub name: BlockName,
-    /// The files, in the order of [`FileKind::ALL`].
-    pub files: Vec<EncodedFile>,
-    /// First timestamp, in milliseconds.
-    pub min_ts: i64,
-    /// Last timestamp, in milliseconds.
-    pub max_ts: i64,
-    pub series: u64,
-    /// Number of samples, floats and histograms. Each hour of a rollup counts as one.
-    pub samples: u64,
-}
-
-impl EncodedBlock {
-    /// Returns the block's name in the bucket, which includes a hash of its content.
-    pub fn stored_name(&self) -> BlockName {
-        let mut hash = Xxh3::new();
-        self.files.iter().for_each(|file| hash.update(&file.bytes));
-        self.name.stored(hash.digest())
-    }
-}
-
-/// Like [`EncodedFile`], but of any version, and possibly on disk.
+/// One file of a block, in memory or on disk.
 pub struct FinishedFile {
     pub kind: StoredKind,
     pub content: Spool,
@@ -75,7 +40,7 @@ pub struct FinishedFile {
     pub stats: FileBounds,
 }
 
-/// Like [`EncodedBlock`], but of any version, and possibly on disk.
+/// A written block. It has no file for a kind without rows.
 pub struct FinishedBlock {
     pub stored_name: BlockName,
     pub files: Vec<FinishedFile>,
@@ -97,16 +62,5 @@ impl FinishedBlock {
             files.first().map_or((0, 0, 0), |file| (file.stats.min_ts, file.stats.max_ts, file.rows));
         let samples = files.iter().map(|file| file.stats.samples).sum();
         Ok(Self { stored_name: version.stored_name(name, hash.digest()), files, min_ts, max_ts, series, samples })
-    }
-
-    /// Converts a block of version 1.
-    pub(in crate::block) fn into_encoded(self, name: BlockName) -> io::Result<EncodedBlock> {
-        let Self { files, min_ts, max_ts, series, samples, .. } = self;
-        let encoded = |file: FinishedFile| -> io::Result<EncodedFile> {
-            let StoredKind::Data(kind) = file.kind else { unreachable!("BUG: a block of version 1 has postings") };
-            Ok(EncodedFile { kind, bytes: file.content.into_bytes()?, rows: file.rows, stats: file.stats })
-        };
-        let files = files.into_iter().map(encoded).collect::<io::Result<_>>()?;
-        Ok(EncodedBlock { name, files, min_ts, max_ts, series, samples })
     }
 }

@@ -12,4 +12,6 @@ pub(super) mod postings_writer;
 pub(super) mod sink;
 pub(super) mod spool;
 pub(super) mod varints;
+#[cfg(any(test, feature = "testkit"))]
+pub(super) mod version_1;
 pub(super) mod writer;

@@ -7,7 +7,7 @@
 //! *Flow:*
 //! 1. [`BlockWriter::push`] splits a series into slices, interns their timelines and buffers the rows.
 //! 2. Once enough series are buffered, the writer emits one row group per slice.
-//! 3. [`BlockWriter::finish`] adds the series, postings and timelines files.
+//! 3. [`BlockWriter::close`] adds the series, postings and timelines files.
 //!
 //! *Invariants:* equal input, options and budget give equal bytes. The writer buffers at most one row group of samples
 //! and one of histograms per slice. Timelines and encoded files go to spools. Only footers and compressed labels grow
@@ -22,7 +22,7 @@ use parquet::data_type::ByteArray;
 use parquet::errors::{ParquetError, Result as EncodeResult};
 
 use super::encoding::{ArrowFile, File};
-use super::finished::{EncodedBlock, FinishedBlock, FinishedFile};
+use super::finished::{FinishedBlock, FinishedFile};
 use super::index_encoder::IndexEncoder;
 use super::options::{WriterLimits, WriterOptions};
 use super::postings_writer;
@@ -67,7 +67,7 @@ pub struct SeriesInput<'a> {
 
 /// Writes one block.
 pub struct BlockWriter {
-    options: WriterOptions,
+    pub(super) options: WriterOptions,
     limits: WriterLimits,
     files: FileFactory,
     name: ByteArray,
@@ -114,12 +114,6 @@ impl BlockWriter {
     /// Begins a block whose files go to `scratch`.
     pub fn spooled(options: WriterOptions, scratch: Scratch) -> Result<Self> {
         Self::with_version(options, Version::V2, scratch)
-    }
-
-    /// Begins a block of version 1 in memory, for the tests of its readers.
-    #[cfg(any(test, feature = "testkit"))]
-    pub fn new(options: WriterOptions) -> Result<Self> {
-        Self::with_version(options, Version::V1, Scratch::default())
     }
 
     pub fn with_version(options: WriterOptions, version: Version, scratch: Scratch) -> Result<Self> {
@@ -366,14 +360,6 @@ impl BlockWriter {
 
     fn encode_error(&self, source: ParquetError) -> Error {
         Error::Encode { block: self.options.block.to_string(), source }
-    }
-
-    /// Like [`BlockWriter::close`], for a block of version 1.
-    #[cfg(any(test, feature = "testkit"))]
-    pub fn finish(mut self) -> Result<EncodedBlock> {
-        assert!(self.files.version == Version::V1, "BUG: a block of a later version ends with `close`");
-        let block = self.try_close().map_err(|source| self.encode_error(source))?;
-        block.into_encoded(self.options.block.clone()).map_err(|e| self.encode_error(e.into()))
     }
 
     /// Writes the remaining rows. The files stay in their spools.
