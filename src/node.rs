@@ -372,7 +372,9 @@ impl RunningNode {
         let (startup_router, stop_http, http, address) = listen(&config, web.clone()).await?;
         let (metrics, mut background, rejection) = (Metrics::register(root.modules()), JoinSet::new(), Arc::default());
         background.spawn_boxed(tls.clone().watch());
-        let components = Components::open(config, clock, metrics, tls, Arc::clone(&rejection), &mut background).await?;
+        let components =
+            Components::open(config, clock, metrics, tls, Arc::clone(&rejection), &startup_router, &mut background)
+                .await?;
         let components = Components { import, ..components };
         follow_access(&components, &web, &mut background).await?;
         let rollback_check = components.begin_rollback_check(&rejection, &mut background).await?;

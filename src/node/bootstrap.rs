@@ -69,8 +69,8 @@ impl BootstrapBarrier {
     /// Records a join request, and returns the reason why the sender must retry.
     fn handle_join(&self, request: &JoinRequest) -> String {
         let (node, local_list) = (&request.grpc_address, self.list.join(","));
-        if request.node != 0 {
-            // The sender is already a member and is only announcing its address.
+        if request.node != 0 || node.is_empty() {
+            // The sender only announces its address as a member, or asks for the cluster's level (`joining`).
             return "this node has no cluster yet".to_owned();
         }
         if request.join != self.list {

@@ -30,6 +30,7 @@ use super::replicas::ReplicaManager;
 use super::startup::{self, GrpcSocket};
 use super::{amnesia, background, bucket, trust};
 use metrolith_api::grpc;
+use metrolith_api::http::StartupRouter;
 use metrolith_api::http::{ProcessInfo, Readiness};
 use metrolith_catalog::meta::{self, Leases};
 use metrolith_catalog::store::cache::{CacheConfig, CachedStore, DamageMetrics, Integrity};
@@ -171,6 +172,7 @@ impl Components {
         metrics: Metrics,
         tls: Tls,
         rejection_reason: Arc<SetOnce<String>>,
+        router: &StartupRouter,
         background: &mut JoinSet<()>,
     ) -> anyhow::Result<Self> {
         let (peers, socket) = (Peers::over(tls.clone()), GrpcSocket::open(&config, tls).await?);
@@ -220,7 +222,7 @@ impl Components {
             Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), rejection_reason };
         // Announce before waiting for meta: a node whose address has changed receives nothing until it does.
         background.spawn_boxed(announcer.run());
-        startup::unless_failed(&host, &rejection, startup::wait_until_member(&meta, &me, &clock)).await??;
+        startup::unless_failed(&host, &rejection, startup::wait_until_member(&meta, &me, router)).await??;
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
         let bucket = if config.read_only { bucket } else { bucket.fenced(&me.cluster) };
         meta::tenant_limits::publish(&meta.views, &config);

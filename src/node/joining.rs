@@ -14,6 +14,7 @@ use tonic::Code;
 
 use super::PermanentFailure;
 use super::identity::NodeIdentity;
+use metrolith_catalog::meta::{admission, protocol};
 use metrolith_env::Backoff;
 use metrolith_formats::proto::v1::failure::Kind;
 use metrolith_formats::proto::v1::{JoinReply, JoinRequest};
@@ -41,15 +42,34 @@ pub(super) async fn join(peers: &Peers, addresses: &[String], request: &JoinRequ
     let mut backoff = RETRY_BACKOFF;
     loop {
         for address in addresses {
-            match send_request(peers, address, request).await? {
+            match join_unless_old(peers, address, request).await? {
                 JoinOutcome::Accepted(reply) => return parse_join_reply(reply),
                 JoinOutcome::Rejected(refusal) => {
                     return Err(PermanentFailure(format!("join {address}: {}", refusal.reason)).into());
                 }
-                JoinOutcome::Retry(reason) => tracing::info!(address, reason, "cannot join yet"),
+                JoinOutcome::Deferred(JoinRejection { reason, .. }) | JoinOutcome::Retry(reason) => {
+                    tracing::info!(address, reason, "cannot join yet")
+                }
             }
         }
         tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
+/// An old cluster would admit this node, and then lack its vote (`old_cluster`). No reply tells a cluster's level, so this
+/// first asks as a node that is too old, and that no cluster admits, because it has no address.
+async fn join_unless_old(peers: &Peers, address: &str, request: &JoinRequest) -> anyhow::Result<JoinOutcome> {
+    let version = protocol::version_of_level(protocol::OLDEST - 1);
+    let probe = JoinRequest { version, grpc_address: String::new(), ..request.clone() };
+    match send_request(peers, address, &probe).await? {
+        JoinOutcome::Rejected(refusal) | JoinOutcome::Deferred(refusal)
+            if !refusal.cluster.is_empty() && !refusal.reason.contains(admission::LEVEL_REACHED) =>
+        {
+            let reason = "its cluster is older than release 0.3.0: upgrade it first (docs/upgrading.md)";
+            Ok(JoinOutcome::Retry(reason.to_owned()))
+        }
+        JoinOutcome::Retry(reason) => Ok(JoinOutcome::Retry(reason)),
+        _ => send_request(peers, address, request).await,
     }
 }
 
@@ -68,14 +88,16 @@ pub(super) async fn announce(
             Ok(JoinOutcome::Accepted(_)) => return Some(Ok(())),
             Ok(JoinOutcome::Rejected(refusal)) if refusal.cluster == request.cluster => return Some(Err(refusal)),
             Ok(JoinOutcome::Rejected(refusal)) => foreign_rejection = Some(Err(refusal)),
-            Ok(JoinOutcome::Retry(reason)) => tracing::debug!(address, reason, "cannot announce this node's address"),
+            Ok(JoinOutcome::Deferred(JoinRejection { reason, .. }) | JoinOutcome::Retry(reason)) => {
+                tracing::debug!(address, reason, "cannot announce this node's address")
+            }
             Err(e) => tracing::warn!(address, error = %e, "cannot announce this node's address"),
         }
     }
     foreign_rejection
 }
 
-/// A permanent rejection.
+/// Why a node has not accepted a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct JoinRejection {
     /// The responder's cluster id, if it has one yet.
@@ -87,7 +109,9 @@ pub(super) struct JoinRejection {
 enum JoinOutcome {
     Accepted(JoinReply),
     Rejected(JoinRejection),
-    /// A transient failure, with its reason.
+    /// The node has answered, and may accept the request later.
+    Deferred(JoinRejection),
+    /// No answer, with the reason.
     Retry(String),
 }
 
@@ -117,7 +141,7 @@ async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> an
         Some(failure) if failure.kind() == Kind::Invalid => {
             JoinOutcome::Rejected(JoinRejection { cluster: response.cluster, reason: failure.message })
         }
-        Some(failure) => JoinOutcome::Retry(failure.message),
+        Some(failure) => JoinOutcome::Deferred(JoinRejection { cluster: response.cluster, reason: failure.message }),
         None => JoinOutcome::Accepted(response),
     })
 }

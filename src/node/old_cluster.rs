@@ -9,7 +9,8 @@
 //!
 //! *Invariants:* until then, the node stores nothing that the old release could not read.
 //!
-//! *Not here:* keeping out an old member that was only cut off (`peers::old_members`).
+//! *Not here:* keeping out an old member that was only cut off (`raft::peers::old_members`), keeping a new node
+//! out of an old cluster (`joining`).
 
 use std::collections::BTreeSet;
 
@@ -33,6 +34,11 @@ pub(super) fn keep_out(peers: &Peers, state: &State, me: NodeId) {
 pub(super) fn level_to_reach(state: &State, me: NodeId) -> u32 {
     let level = state.protocol_level();
     if state.has_node(me) { level.max(protocol::OLDEST) } else { level }
+}
+
+pub(super) fn describe_wait(state: &State, me: NodeId) -> String {
+    let names = Vec::from_iter(old_members(state, me).map(|node| node.name.as_str())).join(", ");
+    format!("waiting for a majority of upgraded nodes: start the others ({names}) with this release")
 }
 
 /// Fails if the cluster still runs an old release.

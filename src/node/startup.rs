@@ -43,7 +43,7 @@ use metrolith_catalog::store::catalog::TableSchema;
 use metrolith_catalog::store::{self, Bucket, Tables};
 use metrolith_config::Config;
 use metrolith_env::machine::{self, Machine};
-use metrolith_env::{Clock, Rng, SystemDisk, SystemRng};
+use metrolith_env::{Rng, SystemDisk, SystemRng};
 use metrolith_formats::proto::v1::JoinRequest;
 use metrolith_model::NodeId;
 use metrolith_raft::peers::tls::{PeerConnection, Tls};
@@ -329,16 +329,20 @@ pub(super) fn set_peer_identity(peers: &Peers, me: &NodeIdentity) {
 pub(super) async fn wait_until_member(
     meta: &meta::Client,
     me: &NodeIdentity,
-    clock: &Arc<dyn Clock>,
+    router: &StartupRouter,
 ) -> anyhow::Result<()> {
+    let clock = &meta.clock;
     let mut views = meta.views.clone();
     let mut logged_at = clock.monotonic();
     loop {
         let state = views.current();
         let is_member = state.nodes.contains_key(&me.node());
         if is_member && state.protocol_level() >= protocol::OLDEST {
+            router.set_progress(None);
             return Ok(());
         }
+        let awaited = is_member.then(|| old_cluster::describe_wait(&state, me.node()));
+        router.set_progress(awaited.clone());
         // Ids are sequential and a node is listed as soon as it has one, so this node was removed.
         if !is_member && state.next_node > me.node().0 {
             let reason =
@@ -347,9 +351,8 @@ pub(super) async fn wait_until_member(
         }
         if clock.monotonic().saturating_sub(logged_at) >= WAIT_LOG_INTERVAL {
             logged_at = clock.monotonic();
-            if is_member {
-                let hint = "stop all nodes of the old release, and start them with this one";
-                tracing::info!(hint, "waiting for a majority of upgraded nodes");
+            if let Some(awaited) = awaited {
+                tracing::info!("{awaited}");
             } else {
                 let hint = "a single node that lost raft/ has no leader: restore it from its bucket (docs/backup.md)";
                 tracing::info!(hint, "waiting for the cluster's state from its leader");

@@ -230,8 +230,22 @@ async fn old_binary_and_new_one_never_work_together() {
     nodes.push(old[2].start().await);
     assert_whole(&nodes, &expected).await;
 
+    // A new node does not join it.
+    let home = tempfile::tempdir().unwrap();
+    let mut joiner = Setup::new(home.path()).flag("node-name", "n3").flag("join", &new[0].grpc()).run();
+    let waits = async || joiner.log().contains("its cluster is older than release 0.3.0").then_some(());
+    until("the new node to wait", TIMEOUT, waits).await;
+    joiner.kill9();
+    let status = get(&nodes[0].api, "/api/v1/cluster").await.unwrap();
+    assert_eq!(status["data"]["nodes"].as_array().unwrap().len(), 3);
+
     // A member that was missed comes back with the old binary. It exits, or runs without ever getting an entry.
     nodes.into_iter().for_each(|mut node| node.program.kill9());
+    let mut alone = new[0].run();
+    let api = new[0].api();
+    let names_others = async || api.get("/-/ready").await.ok().filter(|reply| reply.1.contains("the others (n"));
+    until("the node to name what it waits for", TIMEOUT, names_others).await;
+    alone.kill9();
     let mut nodes = start_all(&new[..2]).await;
     let mut missed = old[2].run();
     let marker = "written-after-the-upgrade";

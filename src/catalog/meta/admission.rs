@@ -25,6 +25,9 @@ use metrolith_raft::peers;
 /// Timeout for checking that a node is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Part of the error of [`check_level`]. Joining nodes look for it, also in the replies of the previous release.
+pub const LEVEL_REACHED: &str = "but the cluster has reached";
+
 /// Checks that a new node and the cluster can reach and understand each other, because the cluster relies on it once it
 /// is admitted.
 #[metrolith_macros::boxed]
@@ -59,7 +62,7 @@ pub fn check_level(state: &State, version: &str) -> Result<(), Error> {
     if node >= cluster {
         return Ok(());
     }
-    let text = format!("this node has protocol level {node}, but the cluster has reached {cluster}: upgrade this node");
+    let text = format!("this node has protocol level {node}, {LEVEL_REACHED} {cluster}: upgrade this node");
     Err(Error::new(Kind::Invalid, text))
 }
 

@@ -65,7 +65,12 @@ const REACHED: &str = "reached";
 
 /// The version that this node announces: the package version plus the protocol level.
 pub fn announced_version() -> String {
-    format!("{}+{LEVEL}.{CURRENT}", env!("CARGO_PKG_VERSION"))
+    version_of_level(CURRENT)
+}
+
+/// Like [`announced_version`], with another level.
+pub fn version_of_level(level: u32) -> String {
+    format!("{}+{LEVEL}.{level}", env!("CARGO_PKG_VERSION"))
 }
 
 /// The version that this node announces as a member of a cluster that has reached `level`.
