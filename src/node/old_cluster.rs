@@ -20,7 +20,7 @@ use metrolith_catalog::meta::{Node, State, protocol};
 use metrolith_model::NodeId;
 use metrolith_raft::peers::Peers;
 
-/// A node that has just joined replays meta from its beginning. What it sees before its own entry is long past.
+/// A node that has just joined replays meta from its beginning. The states before its own entry are outdated.
 fn old_members(state: &State, me: NodeId) -> impl Iterator<Item = &Node> {
     let others = state.nodes.values().filter(move |node| state.has_node(me) && node.id != me);
     others.filter(|node| protocol::level_of(&node.version) < protocol::OLDEST)

@@ -30,7 +30,7 @@ const MAX_DOWN_PERCENT: u64 = 10;
 pub(super) struct Survey<'a> {
     pub me: NodeId,
     pub state: &'a State,
-    /// Of the nodes that answer. One that is still starting has an empty report.
+    /// Of the nodes that answer. The report of a starting node is empty.
     pub reports: &'a BTreeMap<NodeId, HealthReport>,
     /// The verdict of the last round, whichever node reached it.
     pub earlier: &'a [HealthFinding],

@@ -24,7 +24,7 @@ fn filled(series: &[Series], limits: WriterLimits, scratch: Scratch) -> BlockWri
 }
 
 fn encoded(series: &[Series], limits: WriterLimits) -> EncodedBlock {
-    filled(series, limits, Scratch::default()).close().unwrap().into_encoded(options().block).unwrap()
+    filled(series, limits, Scratch::default()).finish().unwrap()
 }
 
 fn row_groups(block: &EncodedBlock, kind: FileKind) -> usize {

@@ -7,7 +7,6 @@ use metrolith_model::hours::{Aggregates, summarise};
 
 async fn written(series: &[Series], version: Version) -> BlockReader {
     let options = WriterOptions { page_rows: 8, slice_ms: 240 * HOUR, ..options() };
-    let name = options.block.clone();
     let mut writer = BlockWriter::with_version(options, version, Scratch::default()).unwrap();
     for (i, s) in series.iter().enumerate() {
         let mut hours = Vec::new();
@@ -15,7 +14,7 @@ async fn written(series: &[Series], version: Version) -> BlockReader {
         let input = SeriesInput { labels: &s.labels, hash: hash(i), samples: &s.samples, exemplars: &[] };
         writer.push_with_hours(input, &hours).unwrap();
     }
-    open(&writer.close().unwrap().into_encoded(name).unwrap()).await
+    open(&writer.finish().unwrap()).await
 }
 
 /// A large metric between two small ones, with rows of every form and of different lengths, in two slices.

@@ -49,11 +49,10 @@ impl BlockWriter {
         Self::with_version(options, Version::V1, Scratch::default())
     }
 
-    /// Like [`BlockWriter::close`], for a block that began with [`BlockWriter::new`].
+    /// Like [`BlockWriter::close`], for a block without postings, such as one of version 1.
     pub fn finish(self) -> Result<EncodedBlock> {
         let name = self.options.block.clone();
-        let FinishedBlock { files: written, min_ts, max_ts, series, samples, stored_name } = self.close()?;
-        assert!(Version::of_stored(&stored_name) == Version::V1, "BUG: a block of a later version ends with `close`");
+        let FinishedBlock { files: written, min_ts, max_ts, series, samples, .. } = self.close()?;
         let mut files = Vec::new();
         for file in written {
             let StoredKind::Data(kind) = file.kind else { unreachable!("BUG: a block of version 1 has postings") };
