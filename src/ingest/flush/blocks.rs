@@ -23,7 +23,7 @@ use metrolith_model::{BlockName, Columns, Epoch, Exemplar, Labels, ShardId, Tena
 use metrolith_storage::block::{
     self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesHistograms, SeriesInput, WriterOptions,
 };
-use metrolith_storage::head::{SeriesExemplars, TenantWindow, WindowSeries, WindowSnapshot};
+use metrolith_storage::head::{SeriesExemplars, TenantWindow, WindowSeries};
 
 /// A flush writes a tenant's exemplars of at most this many days outside its window, since each day costs a block.
 const MAX_EXEMPLAR_DAYS: usize = 100;
@@ -44,7 +44,7 @@ pub struct FlushBlock {
 /// blocking thread.
 #[cfg(any(test, feature = "testkit"))]
 pub fn build(
-    (snapshot, deletes): (WindowSnapshot, BTreeMap<String, AppliedDelete>),
+    (snapshot, deletes): (metrolith_storage::head::WindowSnapshot, BTreeMap<String, AppliedDelete>),
     name: BlockName,
     shard: ShardId,
     epoch: Epoch,
