@@ -136,6 +136,17 @@ fn no_folder_repeats_the_name_of_its_crate() {
     assert_eq!(Vec::from_iter(repeats.map(|source| &source.path)), [""; 0]);
 }
 
+/// Settings are plain values. Only `telemetry` acts on them.
+#[test]
+fn settings_import_no_clock_or_disk() {
+    let is_setting = |source: &&Source| source.crate_name() == "config" && source.module()[0] != "telemetry";
+    for source in source::all().iter().filter(is_setting) {
+        let code = Vec::from_iter(source.code.lines().take(source.lines_before_tests())).join("\n");
+        let code = code.replace("metrolith_env::memory", "");
+        assert!(!code.contains("metrolith_env"), "{} imports more of metrolith_env than memory", source.path);
+    }
+}
+
 /// Equal inputs must give equal results on every node.
 #[test]
 fn rules_import_no_clock_network_or_setting() {
