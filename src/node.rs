@@ -390,8 +390,9 @@ impl RunningNode {
         components.register_prometheus_names(&roles, registry);
         let rules = components.start_rules(&ingest, &queries, shards, reloads, web.clone(), &mut background)?;
         components.start_prefetcher(&rules.context, &recovery, &mut background);
-        let scrape = components.start_collection(&rules.context, &roles, registry, &mut background)?;
         let dispatcher = components.start_alertmanager(&rules.context, network_and_disk(), registry, &mut background);
+        let scrape =
+            components.start_collection(&rules.context, &roles, dispatcher.as_deref(), registry, &mut background)?;
         components.start_health(&roles, &scrape, web, root.modules(), &mut background);
         recovery.backups.register(root.modules());
         let telemetry = root.finish();

@@ -283,7 +283,8 @@ pub(crate) fn canonical_name(key: &str) -> &str {
 }
 
 /// Settings whose value may be a YAML list.
-const LIST_SETTINGS: [&str; 7] = [
+const LIST_SETTINGS: [&str; 8] = [
+    "operator.cluster_wide_routing",
     "operator.namespaces",
     "operator.trusted_namespaces",
     "join",

@@ -154,6 +154,14 @@ pub struct TlsConfig {
     pub max_version: Option<TlsVersion>,
 }
 
+impl TlsConfig {
+    /// Checks servers in the same way, but proves no identity to them.
+    #[must_use]
+    pub fn without_certificate(&self) -> Self {
+        Self { cert: String::new(), cert_file: None, key: Secret::default(), key_file: None, ..self.clone() }
+    }
+}
+
 /// Versions before 1.2 are accepted as a minimum, but never negotiated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]

@@ -18,13 +18,14 @@ use crate::{Limits, syntax};
 use metrolith_model::METRIC_NAME;
 use metrolith_model::TenantId;
 
-/// Whether a setting is a [`List`].
+/// Whether a setting is a [`List`], or a mapping that is written in the same way.
 pub fn is_list(key: &str) -> bool {
     [
         "metric_relabel_configs",
         "drop_labels",
         "limits_per_label_set",
         "blocked_queries",
+        "operator.alertmanager_configuration",
         "operator.kinds",
         "operator.scrape_classes",
     ]

@@ -1,14 +1,16 @@
 //! The settings for the Prometheus Operator's objects.
 //!
+//! *Invariants:* settings name Secrets, and never hold their values.
+//!
 //! *Not here:* watching and translating them (`operator`).
 
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
-use crate::StringList;
 use crate::lists::{Item, List};
 use crate::section::section;
 use crate::value::SettingValue;
+use crate::{StringList, syntax};
 
 section! {
     /// The Prometheus Operator's objects.
@@ -25,10 +27,10 @@ section! {
         /// A label selector for those namespaces. Empty means all.
         namespace_selector: String = String::new();
         /// Whether an object belongs to the tenant named like its namespace, and discovers only there. Otherwise
-        /// jobs belong to `scrape_tenant`, and rules to the tenant of `rule_files`.
+        /// jobs belong to `scrape_tenant`, and rules and routes to the tenant of `rule_files`.
         tenant_per_namespace: bool = false;
         /// Objects in these namespaces may use the node's files, sockets and credentials, and discover everywhere.
-        /// Their authors can read every Secret that the node may read.
+        /// Their receivers may reach any address. Their authors can read every Secret that the node may read.
         trusted_namespaces: StringList = StringList::default();
         /// Whether ServiceMonitors read EndpointSlices instead of Endpoints, unless they choose.
         endpoint_slices: bool = false;
@@ -40,12 +42,27 @@ section! {
         /// The `NAMESPACE/NAME` of the operator's Service for kubelets. ServiceMonitors that select it then find the
         /// kubelets through the Nodes, whether or not it exists.
         kubelet_service: ObjectName = ObjectName::default();
+        /// Whether AlertmanagerConfigs are followed too, if the built-in Alertmanager is on. `false` removes the routes
+        /// of all objects.
+        alertmanager_configs: bool = true;
+        /// AlertmanagerConfigs in these namespaces route and inhibit all alerts of their tenant, not only those whose
+        /// label `namespace` is their own. `*` means all namespaces.
+        cluster_wide_routing: StringList = StringList::default();
+        /// An AlertmanagerConfig that takes the place of `alertmanager.config_file` for its tenant, as in
+        /// `{namespace: monitoring, name: main}`. It may have the `global` and `templates` of the operator's
+        /// `alertmanagerConfiguration`.
+        alertmanager_configuration: RootSetting = RootSetting::default();
     }
 }
 
-pub const KINDS: [&str; 5] = ["ServiceMonitor", "PodMonitor", "Probe", "ScrapeConfig", "PrometheusRule"];
+pub const KINDS: [&str; 6] =
+    ["ServiceMonitor", "PodMonitor", "Probe", "ScrapeConfig", "PrometheusRule", "AlertmanagerConfig"];
 
 impl Operator {
+    pub fn trusts(&self, namespace: &str) -> bool {
+        self.trusted_namespaces.0.iter().any(|trusted| trusted == namespace)
+    }
+
     /// The selectors of a kind's objects and of their namespaces; `None` if the kind is not read.
     pub fn selectors_of(&self, plural: &str) -> Option<[String; 2]> {
         let (all, kind) = (KindSelection::default(), plural.trim_end_matches('s'));
@@ -90,6 +107,37 @@ pub struct ScrapeClass {
 impl Item for ScrapeClass {
     fn prepare(&mut self) -> Result<(), String> {
         if self.name.is_empty() { Err("a class needs a name".into()) } else { Ok(()) }
+    }
+}
+
+/// The AlertmanagerConfig that is a whole configuration, with the parts that its `spec` cannot hold.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct RootObject {
+    pub namespace: String,
+    pub name: String,
+    #[serde(default)]
+    pub global: Map<String, Value>,
+    #[serde(default)]
+    pub templates: Vec<Value>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RootSetting(pub Option<RootObject>);
+
+impl SettingValue for RootSetting {
+    fn set(&mut self, text: &str) -> Result<(), String> {
+        let parsed = (!text.is_empty()).then(|| syntax::parse(text)).transpose();
+        self.0 = parsed.map_err(|reason| reason.trim_start_matches("line 1: ").to_owned())?;
+        Ok(())
+    }
+
+    fn show(&self) -> String {
+        self.0.as_ref().map(|root| json!(root).to_string()).unwrap_or_default()
+    }
+
+    fn kind(&self) -> &'static str {
+        "mapping"
     }
 }
 

@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 
 use super::components::Components;
 use super::roles::RunningRoles;
+use metrolith_alerting::alertmanager::dispatch::Dispatcher;
 use metrolith_alerting::ruler::group_task::RulerContext;
 use metrolith_api::operator;
 use metrolith_config::Role;
@@ -29,13 +30,15 @@ impl Components {
         &self,
         ruler: &Arc<RulerContext>,
         roles: &RunningRoles,
+        dispatcher: Option<&Dispatcher>,
         registry: &mut Registry,
         tasks: &mut JoinSet<()>,
     ) -> anyhow::Result<Arc<Manager>> {
         let connect = over_http(self.config.memory().clone());
         let (scrape, config) = (self.start_scraping(ruler, connect, registry, tasks)?, self.config.clone());
         if config.operator.enabled && config.role_set.has(Role::Rule) && !config.read_only {
-            tasks.spawn_boxed(operator::run(config.clone(), Arc::clone(&scrape), Arc::clone(ruler)));
+            let alertmanager = dispatcher.map(|dispatcher| Arc::clone(&dispatcher.service));
+            tasks.spawn_boxed(operator::run(config.clone(), Arc::clone(&scrape), Arc::clone(ruler), alertmanager));
         }
         let context = sending::Context {
             me: self.me.node(),

@@ -7,6 +7,7 @@ mod ec2;
 pub(crate) mod kubernetes;
 mod operator;
 mod others;
+mod routing;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -37,9 +38,13 @@ fn job(name: &str, mechanism: &str, source: Value) -> Value {
 }
 
 async fn start_node(dir: &Path, config: &Value) -> Node {
+    configure_node(dir, config).start().await
+}
+
+fn configure_node(dir: &Path, config: &Value) -> Setup {
     let file = dir.join("metrolith.yaml");
     std::fs::write(&file, config.to_string()).unwrap();
-    Setup::new(dir).flag("config", file.to_str().unwrap()).start().await
+    Setup::new(dir).flag("config", file.to_str().unwrap())
 }
 
 /// The labels that discovery gave each target of a job, without the prefix `__meta_<mechanism>_`.

@@ -86,7 +86,7 @@ fn translate_value(field: &str, value: Value, lookup: Lookup<'_>) -> Result<Valu
     })
 }
 
-fn resolve(reference: &Value, lookup: Lookup<'_>) -> Result<Value, String> {
+pub(super) fn resolve(reference: &Value, lookup: Lookup<'_>) -> Result<Value, String> {
     let (kind, plural, selector) = match (reference.get("configMap"), reference.get("secret")) {
         (Some(selector), _) => ("ConfigMap", "configmaps", selector),
         (None, selector) => ("Secret", "secrets", selector.unwrap_or(reference)),
@@ -107,7 +107,7 @@ fn resolve(reference: &Value, lookup: Lookup<'_>) -> Result<Value, String> {
 }
 
 /// `ec2SDConfigs` becomes `ec2_sd_configs`.
-fn snake_case(name: &str) -> String {
+pub(super) fn snake_case(name: &str) -> String {
     let (mut out, mut letters, mut follows_capital) = (String::new(), name.chars().peekable(), false);
     while let Some(letter) = letters.next() {
         let is_capital = letter.is_ascii_uppercase();

@@ -37,9 +37,12 @@ impl<'a> Flags<'a> {
         value.filter(|value| !value.is_empty())
     }
 
-    /// Restricts a selector of namespaces to those that the operator watches.
-    pub(super) fn restrict(&self, selector: String) -> String {
-        let own = [("namespaces", "in"), ("deny-namespaces", "notin")].into_iter().filter_map(|(flag, test)| {
+    /// Restricts a selector of namespaces to those in which the operator watches the kind.
+    pub(super) fn restrict(&self, kind: &str, selector: String) -> String {
+        const OF_ROUTES: &str = "alertmanager-config-namespaces";
+        let allowed =
+            if kind == "AlertmanagerConfig" && self.get(OF_ROUTES).is_some() { OF_ROUTES } else { "namespaces" };
+        let own = [(allowed, "in"), ("deny-namespaces", "notin")].into_iter().filter_map(|(flag, test)| {
             self.get(flag).map(|names| format!("kubernetes.io/metadata.name {test} ({names})"))
         });
         Vec::from_iter(own.chain([selector]).filter(|term| !term.is_empty())).join(",")

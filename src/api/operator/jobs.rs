@@ -110,7 +110,7 @@ impl Monitor<'_> {
     }
 
     fn is_trusted(&self) -> bool {
-        self.config.operator.trusted_namespaces.0.iter().any(|trusted| trusted == self.namespace)
+        self.config.operator.trusts(self.namespace)
     }
 
     /// Replaces the fields that describe the targets by those of a ScrapeConfig.

@@ -1,20 +1,15 @@
 //! Keeps the cluster's rule groups equal to the PrometheusRules.
 //!
-//! *Invariants:*
-//! - The groups of an object that has become invalid stay in force. Only a complete list removes any.
-//! - The leader of the alerting group corrects every difference. Another node acts only once on each change that it
-//!   sees, in case the leader does not: nodes that disagree must not take turns.
+//! *Invariants:* the groups of an object that has become invalid stay in force. Only a complete list removes any.
 //!
-//! *Not here:* watching (`service`).
+//! *Not here:* watching (`service`), which node acts (`keep`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::Value;
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
 
+use super::keep::Pass;
 use metrolith_alerting::replicated::command::DeleteGroups;
 use metrolith_alerting::ruler::group_task::RulerContext;
 use metrolith_alerting::ruler::posted::{define, set_group};
@@ -27,14 +22,12 @@ use metrolith_rules::file::{FileOptions, read};
 
 /// Begins the namespace of an object's groups, before `NAMESPACE/NAME`.
 pub(crate) const RULE_NAMESPACE_PREFIX: &str = "prometheusRule/";
-/// Also the time that the leader gets before another node acts.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-const PASS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The tenant and the namespace of an object's groups.
 pub(super) type Owner = (TenantId, String);
-/// The groups of each object, or `None` if it is invalid.
-pub(super) type Wanted = BTreeMap<Owner, Option<Arc<[Definition]>>>;
+/// Those of an object, or `None` if it is invalid.
+pub(super) type Groups = Option<Arc<[Definition]>>;
+pub(super) type Wanted = BTreeMap<Owner, Groups>;
 
 pub(super) fn definitions(
     ruler: &RulerContext,
@@ -79,35 +72,8 @@ pub(super) fn check_tenant(client: &Client, config: &LiveConfig) -> Result<(), S
     }
 }
 
-/// `wanted` is `None` while this node's list may be incomplete or outdated.
-pub(super) async fn keep(client: &Client, config: &LiveConfig, mut wanted: watch::Receiver<Option<Arc<Wanted>>>) {
-    let mut handled: Option<Arc<Wanted>> = None;
-    loop {
-        let is_leader = client.group().is_some_and(|group| group.is_leader());
-        if !is_leader {
-            sleep(CHECK_INTERVAL).await;
-        }
-        let current = wanted.borrow_and_update().clone();
-        if let Some(current) = current {
-            let is_due =
-                |owner: &Owner| is_leader || handled.as_ref().is_none_or(|old| old.get(owner) != current.get(owner));
-            match timeout(PASS_TIMEOUT, Box::pin(pass(client, config, &current, &is_due))).await {
-                Ok(Ok(())) => handled = Some(current),
-                Ok(Err(error)) => tracing::warn!(error, "cannot apply PrometheusRules, trying again"),
-                Err(_) => tracing::warn!("PrometheusRules are not all applied yet, going on"),
-            }
-        }
-        // Either outcome leads to the next pass.
-        let _ = timeout(CHECK_INTERVAL, wanted.changed()).await;
-    }
-}
-
-async fn pass(
-    client: &Client,
-    config: &LiveConfig,
-    wanted: &Wanted,
-    is_due: &(dyn Fn(&Owner) -> bool + Sync),
-) -> Result<(), String> {
+pub(super) async fn apply(client: &Client, config: &LiveConfig, pass: Pass<Owner, Groups>) -> Result<(), String> {
+    let wanted = &*pass.wanted;
     client.wait_for_replica().await.map_err(|e| e.to_string())?;
     client.barrier().await.map_err(|e| e.to_string())?;
     // The replica may have been behind when `wanted` was listed.
@@ -115,13 +81,15 @@ async fn pass(
     let invalid =
         BTreeSet::of(wanted.iter().filter(|(_, groups)| groups.is_none()).map(|((_, namespace), _)| namespace));
     let is_replaced = |key: &&GroupKey| {
-        is_of_object(key) && !invalid.contains(&key.namespace) && is_due(&(key.tenant.clone(), key.namespace.clone()))
+        is_of_object(key)
+            && !invalid.contains(&key.namespace)
+            && pass.is_due(&(key.tenant.clone(), key.namespace.clone()))
     };
     let mut surplus = BTreeSet::of(client.state.read().groups.keys().filter(is_replaced).cloned());
     let mut outcome = Ok(());
     // New groups come first, because they inherit the alerts of rules that have moved.
     for (owner, definitions) in wanted {
-        for definition in definitions.as_deref().filter(|_| is_due(owner)).unwrap_or_default() {
+        for definition in definitions.as_deref().filter(|_| pass.is_due(owner)).unwrap_or_default() {
             let (tenant, namespace) = owner.clone();
             let key = GroupKey { tenant, origin: GroupOrigin::Api, namespace, name: definition.group.name.clone() };
             surplus.remove(&key);

@@ -1,50 +1,63 @@
-//! Reads the watched objects after each change, and hands on their jobs and rule groups.
+//! Reads the watched objects after each change, and hands on their jobs, rule groups and routes.
 //!
-//! *Invariants:* an object is translated again only if it, a Secret of it, or the configuration has changed. While a
-//! Secret is being fetched, its object keeps its jobs. Saved objects are translated anew, under the present settings.
+//! *Invariants:* each kind is listed on its own, so a missing definition or permission costs only that kind. Saved
+//! monitors are translated anew, under the present settings.
 //!
-//! *Not here:* translating (`jobs`, `rules`).
+//! *Not here:* translating (`jobs`, `rules`, `routing`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
+use futures::FutureExt;
+use futures::future::OptionFuture;
 use tokio::sync::watch;
 
 use super::jobs::{Kind, Monitor};
+use super::keep::{Pass, keep};
+use super::routing::{Key, Routing};
 use super::rules::{self, RULE_NAMESPACE_PREFIX, Wanted};
+use super::secrets::{CORE, Translated, is_current, named};
 use metrolith_alerting::Definition;
+use metrolith_alerting::alertmanager::service::{Offer, Service};
 use metrolith_alerting::ruler::group_task::RulerContext;
 use metrolith_alerting::ruler::posted::check_group_count;
+use metrolith_config::LiveConfig;
+use metrolith_config::operator::KINDS;
 use metrolith_config::scrape::ScrapeConfig;
-use metrolith_config::{Config, LiveConfig};
 use metrolith_env::{StateFile, long_work};
 use metrolith_model::TenantId;
 use metrolith_model::cold::{ColdSort, Tree};
-use metrolith_net::discovery::kubernetes::documents::{Document, Documents, Store};
+use metrolith_net::discovery::kubernetes::documents::{Document, Documents};
 use metrolith_scrape::Manager;
 use metrolith_scrape::supplied::{Rejection, Supplied};
 
 /// In the data directory (`format.md`).
 const SAVED_MONITORS: &str = "monitors.json";
-const CORE: &str = "/api/v1";
 const STABLE: &str = "/apis/monitoring.coreos.com/v1";
+const ALPHA: &str = "/apis/monitoring.coreos.com/v1alpha1";
+/// The version that the operator stores and reads. The API server converts objects that were written as v1beta1.
+const ALERTMANAGER_CONFIGS: (&str, &str) = (ALPHA, "alertmanagerconfigs");
 const MONITORS: [(Kind, (&str, &str)); 4] = [
     (Kind::ServiceMonitor, (STABLE, "servicemonitors")),
     (Kind::PodMonitor, (STABLE, "podmonitors")),
     (Kind::Probe, (STABLE, "probes")),
-    (Kind::ScrapeConfig, ("/apis/monitoring.coreos.com/v1alpha1", "scrapeconfigs")),
+    (Kind::ScrapeConfig, (ALPHA, "scrapeconfigs")),
 ];
 /// A running job, with its compiled relabelling, its client and its source: 170 KiB before it has targets.
 const JOB_BYTES: usize = 256 << 10;
 /// The least time between two rounds, and the most: limits change without a signal.
 const ROUND_INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
-/// Runs until dropped, which is safe at any point.
+/// Runs until dropped, which is safe at any point. Without an `alertmanager`, AlertmanagerConfigs are not read.
 #[metrolith_macros::boxed]
-pub async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<RulerContext>) {
+pub async fn run(
+    config: LiveConfig,
+    scrape: Arc<Manager>,
+    ruler: Arc<RulerContext>,
+    alertmanager: Option<Arc<Service>>,
+) {
     let kubeconfig = Some(&config.operator.kubeconfig_file).filter(|file| !file.is_empty());
     let (mut documents, mut reloads) =
         (Documents::new(kubeconfig.map(Into::into), config.memory().clone()), config.reloads());
@@ -53,13 +66,17 @@ pub async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<RulerConte
         tracing::warn!(file = ?file.path(), %error, "cannot read the last known monitors: their jobs wait for the API server");
     }
     let (monitors, rules, supplied, unsaved) = Default::default();
-    let mut reader = Reader { config, ruler: Arc::clone(&ruler), documents, monitors, rules, supplied, unsaved };
-    let (wanted, receiver) = watch::channel(None);
+    let routing = alertmanager.clone().map(Routing::new);
+    let mut reader =
+        Reader { config, ruler: Arc::clone(&ruler), documents, monitors, rules, routing, supplied, unsaved };
+    let (groups, wanted_groups) = watch::channel(None);
+    let (offers, wanted_offers) = watch::channel(None);
     let read = async {
         loop {
-            let (supplied, groups) = long_work::run(|| reader.round(scrape.running_jobs()));
-            wanted.send_replace(groups.map(Arc::new));
-            publish(&scrape, supplied);
+            let found = long_work::run(|| reader.round(scrape.running_jobs()));
+            groups.send_replace(found.groups.map(Arc::new));
+            offers.send_replace(found.offers.map(Arc::new));
+            publish(&scrape, found.supplied);
             if let Some(content) = reader.unsaved.clone() {
                 match file.offload(move |file| file.write(&content.into_bytes())).await {
                     Ok(()) => reader.unsaved = None,
@@ -69,12 +86,29 @@ pub async fn run(config: LiveConfig, scrape: Arc<Manager>, ruler: Arc<RulerConte
             tokio::time::sleep(ROUND_INTERVALS.0).await;
             tokio::select! {
                 () = reader.documents.changed() => {}
+                Some(()) = OptionFuture::from(reader.routing.as_ref().map(Routing::outdated)) => {}
                 _ = reloads.changed() => reader.monitors.values_mut().for_each(|known| known.object = Arc::default()),
                 () = tokio::time::sleep(ROUND_INTERVALS.1) => {}
             }
         }
     };
-    tokio::join!(read, rules::keep(&ruler.client, &ruler.config, receiver));
+    let (client, config) = (&ruler.client, &ruler.config);
+    let keep_groups = keep(client, "PrometheusRule", wanted_groups, |pass| rules::apply(client, config, pass).boxed());
+    let keep_routes = async {
+        let Some(service) = &alertmanager else { return };
+        keep(client, "AlertmanagerConfig", wanted_offers, |pass| store(service, pass).boxed()).await;
+    };
+    tokio::join!(read, keep_groups, keep_routes);
+}
+
+/// The namespace of the object that a warning of the page Targets is about, if it is about one.
+pub(crate) fn namespace_of_warning(warning: &str) -> Option<&str> {
+    let (kind, name) = warning.split_once(": ")?.0.split_once(' ')?;
+    KINDS.contains(&kind).then_some(name.split_once('/')?.0)
+}
+
+async fn store(service: &Service, pass: Pass<Key, Offer>) -> Result<(), String> {
+    service.store_objects(&pass.wanted, &|key| pass.is_due(key)).await.map_err(|error| error.to_string())
 }
 
 async fn restore(documents: &mut Documents, file: &StateFile<Vec<u8>>) -> io::Result<()> {
@@ -96,43 +130,39 @@ struct Reader {
     ruler: Arc<RulerContext>,
     documents: Documents,
     /// By kind, namespace and name.
-    monitors: BTreeMap<String, Translated>,
+    monitors: BTreeMap<String, Jobs>,
     /// The valid ones.
     rules: BTreeMap<String, (Arc<Document>, Arc<[Definition]>)>,
+    routing: Option<Routing>,
     /// What the current round has found.
     supplied: Supplied,
     /// The next content of [`SAVED_MONITORS`].
     unsaved: Option<String>,
 }
 
-struct Translated {
-    object: Arc<Document>,
-    reads: Vec<Read>,
-    jobs: Result<Vec<Arc<ScrapeConfig>>, String>,
-}
+type Jobs = Translated<Vec<Arc<ScrapeConfig>>>;
 
-impl Translated {
+impl Jobs {
     fn job_count(&self) -> usize {
-        self.jobs.as_ref().map_or(0, Vec::len)
+        self.result.as_ref().map_or(0, Vec::len)
     }
 
     /// Says so if the object asks for all namespaces, and gets fewer.
     fn narrowing(&self) -> Option<String> {
         let spec = &self.object.spec;
         let wants_all = [spec, &spec["targets"]["ingress"]].iter().any(|part| part["namespaceSelector"]["any"] == true);
-        let names = &self.jobs.as_ref().ok()?.first()?.kubernetes_sd_configs.first()?.namespaces.names;
+        let names = &self.result.as_ref().ok()?.first()?.kubernetes_sd_configs.first()?.namespaces.names;
         let settings = "operator.namespaces or operator.tenant_per_namespace";
         (wants_all && !names.is_empty())
             .then(|| format!("`any: true` finds targets only in {}, because of {settings}", names.join(", ")))
     }
 }
 
-/// A key of a Secret or ConfigMap that a monitor has read.
-struct Read {
-    plural: String,
-    name: String,
-    key: String,
-    store: Arc<Store<Document>>,
+/// What a round hands on. The replicated kinds are `None` while this node's list may be incomplete or outdated.
+struct Found {
+    supplied: Supplied,
+    groups: Option<Wanted>,
+    offers: Option<BTreeMap<Key, Offer>>,
 }
 
 /// The selected objects of a kind.
@@ -144,7 +174,7 @@ struct Listing {
 }
 
 impl Reader {
-    fn round(&mut self, running: usize) -> (Supplied, Option<Wanted>) {
+    fn round(&mut self, running: usize) -> Found {
         let (loaded, mut before) = (self.config.reloaded(), std::mem::take(&mut self.monitors));
         let (mut jobs, mut is_complete, mut room) = (Vec::new(), true, Ok(()));
         // The jobs of an earlier round may not have started yet.
@@ -154,7 +184,7 @@ impl Reader {
             let listing = self.list(collection);
             is_complete &= listing.is_complete;
             for object in listing.objects {
-                let subject = format!("{kind:?} {}/{}", object.metadata.namespace, object.metadata.name);
+                let subject = format!("{kind:?} {}", name_of(&object));
                 let Some(tenant) = self.tenant_of(&object, &loaded.config.scrape_tenant) else { continue };
                 let known = before.remove(&subject);
                 let is_new = known.is_none();
@@ -165,7 +195,11 @@ impl Reader {
                         continue;
                     }
                 }
-                let translated = self.translate((kind, &tenant, &loaded.config), object, known);
+                let (namespace, name) = (&object.metadata.namespace, &object.metadata.name);
+                let monitor = Monitor { kind, namespace, name, tenant: &tenant, config: &loaded.config };
+                let translated = Jobs::new(&mut self.documents, Arc::clone(&object), known, |spec, lookup| {
+                    Ok(monitor.jobs(spec, lookup)?.into_iter().map(Arc::new).collect())
+                });
                 // One that waits for a Secret has no job yet.
                 new += if is_new { translated.job_count().max(1) } else { 0 };
                 is_complete &= translated.reads.iter().all(|read| read.store.is_listed);
@@ -176,20 +210,21 @@ impl Reader {
                         tenant: Some(tenant.clone()),
                     });
                 }
-                match &translated.jobs {
+                match &translated.result {
                     Ok(own) => jobs.extend_from_slice(own),
                     Err(reason) => self.reject(&subject, reason.clone(), Some(tenant)),
                 }
                 self.monitors.insert(subject, translated);
             }
         }
-        // Before the rules are read: they are replicated, and a saved copy could bring old ones back.
+        // Before rules and routes are read: they are replicated, and a saved copy could bring old ones back.
         if self.config.update_jobs(|all| all.with_objects(jobs, is_complete && room.is_ok())) {
             self.unsaved = Some(self.saved_monitors());
         }
-        let wanted = self.rule_groups();
+        let groups = self.rule_groups();
+        let offers = self.offers();
         self.documents.drop_unused();
-        (std::mem::take(&mut self.supplied), wanted)
+        Found { supplied: std::mem::take(&mut self.supplied), groups, offers }
     }
 
     fn saved_monitors(&self) -> String {
@@ -219,12 +254,12 @@ impl Reader {
             objects.retain(|object| selected.objects.contains_key(&*format!("/{}", object.metadata.namespace)));
             stores.push(selected);
         }
-        // Few clusters define all five kinds.
+        // Few clusters define all kinds.
         if let Some(error) = stores.iter().filter(|store| !store.is_undefined).find_map(|store| store.error.as_ref()) {
             self.reject(&format!("changes of {}", collection.1), error.clone(), None);
         }
         let is_complete = stores.iter().all(|store| store.is_listed || store.is_undefined);
-        let is_current = stores.iter().all(|store| store.is_listed && !store.is_restored && store.error.is_none());
+        let is_current = stores.iter().all(|store| is_current(store));
         Listing { objects, is_complete, is_current }
     }
 
@@ -233,37 +268,6 @@ impl Reader {
             "" => Some(TenantId::anonymous()),
             name => TenantId::new(name).map_err(|reason| self.reject(&format!("namespace {name}"), reason, None)).ok(),
         }
-    }
-
-    fn translate(
-        &mut self,
-        (kind, tenant, config): (Kind, &TenantId, &Config),
-        object: Arc<Document>,
-        mut known: Option<Translated>,
-    ) -> Translated {
-        let (namespace, name) = (&object.metadata.namespace, &object.metadata.name);
-        let mut fetch = |plural: &str, name: &str| {
-            self.documents.get((CORE, plural), namespace, ["", &format!("metadata.name={name}")])
-        };
-        let is_current = |known: &mut Translated| {
-            Arc::ptr_eq(&known.object, &object)
-                && known.reads.iter().all(|read| Arc::ptr_eq(&read.store, &fetch(&read.plural, &read.name)))
-        };
-        if let Some(known) = known.take_if(is_current) {
-            return known;
-        }
-        let mut reads = Vec::new();
-        let mut lookup = |plural: &str, name: &str, key: &str| {
-            let store = fetch(plural, name);
-            reads.push(Read { plural: plural.into(), name: name.into(), key: key.into(), store: Arc::clone(&store) });
-            value_in(&store, key, plural == "secrets")
-        };
-        let jobs = Monitor { kind, namespace, name, tenant, config }.jobs(&object.spec, &mut lookup);
-        let jobs = match reads.iter().any(|Read { store, .. }| !store.is_listed && store.error.is_none()) {
-            true => known.map_or(Ok(Vec::new()), |known| known.jobs),
-            false => jobs.map(|jobs| jobs.into_iter().map(Arc::new).collect()),
-        };
-        Translated { object, reads, jobs }
     }
 
     fn rule_groups(&mut self) -> Option<Wanted> {
@@ -275,7 +279,6 @@ impl Reader {
         }
         let configured = config.reloaded().config.rules_tenant();
         let (mut before, mut wanted, mut counts) = (std::mem::take(&mut self.rules), Wanted::new(), BTreeMap::new());
-        let name_of = |object: &Document| format!("{}/{}", object.metadata.namespace, object.metadata.name);
         // At a tenant's limit, the newcomer is refused.
         objects.sort_by_cached_key(|object| !before.contains_key(&name_of(object)));
         for object in objects {
@@ -301,16 +304,52 @@ impl Reader {
         }
         is_current.then_some(wanted)
     }
+
+    fn offers(&mut self) -> Option<BTreeMap<Key, Offer>> {
+        self.routing.as_ref()?;
+        if !self.config.operator.alertmanager_configs {
+            return Some(BTreeMap::new());
+        }
+        let mut listing = self.list(ALERTMANAGER_CONFIGS);
+        self.add_root(&mut listing);
+        let configured = self.config.reloaded().config.rules_tenant();
+        let objects = BTreeMap::of(listing.objects.into_iter().filter_map(|object| {
+            let tenant = self.tenant_of(&object, configured.as_str())?;
+            Some(((tenant, name_of(&object)), object))
+        }));
+        let round = self.routing.as_mut()?.round(&mut self.documents, &self.config.operator, objects);
+        for ((tenant, name), reason) in round.rejected {
+            self.reject(&format!("AlertmanagerConfig {name}"), reason, Some(tenant));
+        }
+        // Routes stay with the rules whose alerts they get.
+        let may_move = rules::check_tenant(&self.ruler.client, &self.config).is_ok();
+        (listing.is_current && may_move).then_some(round.offers)
+    }
+
+    /// No selector applies to the object of `operator.alertmanager_configuration`.
+    fn add_root(&mut self, listing: &mut Listing) {
+        let config = self.config.clone();
+        let Some(root) = &config.operator.alertmanager_configuration.0 else { return };
+        let store = named(&mut self.documents, ALERTMANAGER_CONFIGS, &root.namespace, &root.name);
+        listing.is_current &= is_current(&store);
+        if let Some(error) = &store.error {
+            self.reject("changes of operator.alertmanager_configuration", error.clone(), None);
+        }
+        if !store.is_listed {
+            return;
+        }
+        // If it is missing, it counts as invalid: the cluster then keeps the last root, and goes on notifying.
+        let object = store.objects.values().next().cloned().unwrap_or_else(|| {
+            let mut missing = Document { spec: "there is no such object".into(), ..Document::default() };
+            missing.metadata.namespace.clone_from(&root.namespace);
+            missing.metadata.name.clone_from(&root.name);
+            Arc::new(missing)
+        });
+        listing.objects.retain(|other| name_of(other) != name_of(&object));
+        listing.objects.push(object);
+    }
 }
 
-fn value_in(store: &Store<Document>, key: &str, is_base64: bool) -> Result<Option<String>, String> {
-    if !store.is_listed {
-        return Err(store.error.clone().unwrap_or_default());
-    }
-    let decode = |text: &String| match is_base64 {
-        true => BASE64_STANDARD.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok()),
-        false => Some(text.clone()),
-    };
-    let text = store.objects.values().find_map(|object| object.data.get(key));
-    text.map(|text| decode(text).ok_or_else(|| format!("the key {key:?} holds no text"))).transpose()
+fn name_of(object: &Document) -> String {
+    format!("{}/{}", object.metadata.namespace, object.metadata.name)
 }

@@ -10,13 +10,18 @@ use serde_json::{Value, json};
 use super::fields::{Fields, take, translate};
 use super::flags::Flags;
 use super::selector::Selector;
-use metrolith_config::operator::KINDS;
 use metrolith_config::scrape::parse_size;
 use metrolith_config::sending::DestinationConfig;
 use metrolith_config::{ByteSize, syntax};
 
-/// The fields that select each of [`KINDS`] begin so.
-const SELECTOR_PREFIXES: [&str; 5] = ["serviceMonitor", "podMonitor", "probe", "scrapeConfig", "rule"];
+/// The kinds that a `Prometheus` object selects, and how the names of those fields begin.
+const SELECTED_KINDS: [(&str, &str); 5] = [
+    ("ServiceMonitor", "serviceMonitor"),
+    ("PodMonitor", "podMonitor"),
+    ("Probe", "probe"),
+    ("ScrapeConfig", "scrapeConfig"),
+    ("PrometheusRule", "rule"),
+];
 /// `global` has these under Prometheus' names.
 const GLOBAL: [&str; 15] = [
     "bodySizeLimit",
@@ -68,7 +73,7 @@ pub fn chart_values(documents: &[Value]) -> Result<ChartValues, String> {
     chart.prometheus(&mut prometheus, alertmanager.as_ref()).map_err(|reason| format!("Prometheus: {reason}"))?;
     chart.omit_rest("Prometheus", &prometheus.spec);
     if let Some(mut object) = alertmanager {
-        chart.alertmanager(&mut object).map_err(|reason| format!("Alertmanager: {reason}"))?;
+        chart.alertmanager(&mut object, &flags).map_err(|reason| format!("Alertmanager: {reason}"))?;
         chart.omit_rest("Alertmanager", &object.spec);
     }
     Ok(chart)
@@ -150,19 +155,25 @@ impl ChartValues {
         }
     }
 
-    fn selection(&mut self, Object { namespace, spec, .. }: &mut Object, flags: &Flags<'_>) -> Result<(), String> {
-        for (kind, prefix) in KINDS.into_iter().zip(SELECTOR_PREFIXES) {
-            let namespaces: Option<Selector> = take(spec, &format!("{prefix}NamespaceSelector"))?;
-            let namespaces =
-                namespaces.map_or_else(|| format!("kubernetes.io/metadata.name={namespace}"), |s| s.text());
-            let namespaces = flags.restrict(namespaces);
-            // A missing selector selects nothing, and an empty one everything.
-            if let Some(selector) = take::<Option<Selector>>(spec, &format!("{prefix}Selector"))? {
-                let entry = json!({"kind": kind, "selector": selector.text(), "namespace_selector": namespaces});
-                self.push("config.operator.kinds", entry);
-                *self.at("operator.enabled") = true.into();
-            }
+    /// Returns whether the object selects any of the kind.
+    fn select(&mut self, object: &mut Object, (kind, prefix): (&str, &str), flags: &Flags<'_>) -> Result<bool, String> {
+        let namespaces: Option<Selector> = take(&mut object.spec, &format!("{prefix}NamespaceSelector"))?;
+        let own = || format!("kubernetes.io/metadata.name={}", object.namespace);
+        let namespaces = flags.restrict(kind, namespaces.map_or_else(own, |selector| selector.text()));
+        // A missing selector selects nothing, and an empty one everything.
+        let selector: Option<Selector> = take(&mut object.spec, &format!("{prefix}Selector"))?;
+        let Some(selector) = selector else { return Ok(false) };
+        let entry = json!({"kind": kind, "selector": selector.text(), "namespace_selector": namespaces});
+        self.push("config.operator.kinds", entry);
+        *self.at("operator.enabled") = true.into();
+        Ok(true)
+    }
+
+    fn selection(&mut self, object: &mut Object, flags: &Flags<'_>) -> Result<(), String> {
+        for kind in SELECTED_KINDS {
+            self.select(object, kind, flags)?;
         }
+        let Object { namespace, spec, .. } = object;
         for class in take::<Vec<Value>>(spec, "scrapeClasses")? {
             self.push("config.operator.scrape_classes", class);
         }
@@ -241,12 +252,30 @@ impl ChartValues {
         Ok(())
     }
 
-    fn alertmanager(&mut self, Object { namespace, name, spec }: &mut Object) -> Result<(), String> {
+    fn alertmanager(&mut self, object: &mut Object, flags: &Flags<'_>) -> Result<(), String> {
+        let selects_objects = self.select(object, ("AlertmanagerConfig", "alertmanagerConfig"), flags)?;
+        let Object { namespace, name, spec } = object;
         let secret = Some(take::<String>(spec, "configSecret")?).filter(|secret| !secret.is_empty());
-        let secret = secret.unwrap_or_else(|| format!("alertmanager-{name}"));
-        // Its configuration names the templates by this path.
-        self.mount("/etc/alertmanager/config", json!({"secret": {"secretName": secret}}));
-        *self.at("alertmanager.secret") = secret.into();
+        let root: Fields = take(spec, "alertmanagerConfiguration")?;
+        let has_root = root.get("name").is_some_and(|name| name != "");
+        if has_root {
+            // The operator then ignores the Secret, which need not exist.
+            *self.at("config.alertmanager.enabled") = true.into();
+            *self.at("config.operator.alertmanager_configuration") = root.into();
+            *self.at("config.operator.alertmanager_configuration.namespace") = namespace.as_str().into();
+            *self.at("operator.enabled") = true.into();
+            // An empty list would select all kinds. Every namespace has this label.
+            if self.at("config.operator.kinds").is_null() {
+                let none = json!({"kind": "AlertmanagerConfig", "namespace_selector": "!kubernetes.io/metadata.name"});
+                self.push("config.operator.kinds", none);
+            }
+        } else {
+            let secret = secret.unwrap_or_else(|| format!("alertmanager-{name}"));
+            // Its configuration names the templates by this path.
+            self.mount("/etc/alertmanager/config", json!({"secret": {"secretName": secret}}));
+            *self.at("alertmanager.secret") = secret.into();
+        }
+        self.matcher_strategy(namespace, spec)?;
         if let Some(retention) = spec.remove("retention") {
             *self.at("config.alertmanager.retention") = retention;
         }
@@ -254,17 +283,28 @@ impl ChartValues {
             self.omissions
                 .push(format!("the Alertmanager's Secrets: copy them from {namespace} to {}", self.namespace));
         }
-        spec.remove("alertmanagerConfigNamespaceSelector");
-        if spec.remove("alertmanagerConfigSelector").or(spec.remove("alertmanagerConfiguration")).is_some() {
+        if selects_objects || has_root {
             self.omissions.push(
-                "the receivers of AlertmanagerConfig objects, which would get no alerts: if `kubectl get \
-                 alertmanagerconfigs -A` lists any, move them into the Secret"
+                "private addresses and proxies for AlertmanagerConfigs outside the trusted namespaces, such as a \
+                 webhook to a Service: set config.limits.alertmanager_allowed_networks and alertmanager_allow_proxies"
                     .into(),
             );
         }
         self.omissions
             .push("silences: move them with `amtool silence query -o json` and `amtool silence import`".into());
         self.mounts("alertmanager", spec)
+    }
+
+    fn matcher_strategy(&mut self, namespace: &str, spec: &mut Fields) -> Result<(), String> {
+        const FIELD: &str = "alertmanagerConfigMatcherStrategy";
+        let wide = match take::<String>(&mut take(spec, FIELD)?, "type")?.as_str() {
+            "" | "OnNamespace" => return Ok(()),
+            "OnNamespaceExceptForAlertmanagerNamespace" => namespace,
+            "None" => "*",
+            other => return Err(format!("{FIELD}: unknown type {other:?}")),
+        };
+        self.push("config.operator.cluster_wide_routing", wide.into());
+        Ok(())
     }
 
     /// Mounts an object's Secrets and ConfigMaps where the operator does, so that all paths stay valid.
@@ -390,6 +430,35 @@ spec:
         let (operator, is_guess) = with(&["--namespaces=of-another-program"]);
         assert_eq!((operator["kubelet_service"].as_str(), is_guess), (Some("kube-system/stack-kubelet"), true));
         assert_eq!(operator["kinds"][0]["namespace_selector"], "");
+    }
+
+    #[test]
+    fn a_node_selects_the_alertmanager_configs_that_the_operator_did() {
+        let load = |spec: &str| {
+            let object = format!("{{kind: Alertmanager, metadata: {{namespace: alerts, name: main}}, spec: {spec}}}");
+            let (chart, file) = (convert(&[PROMETHEUS, &object]).unwrap(), tempfile::NamedTempFile::new().unwrap());
+            assert!(!chart.omissions.iter().any(|text| text.starts_with("these fields of Alertmanager")));
+            std::fs::write(&file, metrolith_config::yaml::to_yaml(&chart.values["config"]).unwrap()).unwrap();
+            let variables = |name: &str| (name == "OPERATOR_VALUE_0").then(|| "token".to_owned());
+            let config = Config::load(Some(file.path()), &variables, &[]).unwrap().config;
+            (config.operator, chart.values["alertmanager"].is_null() && config.alertmanager.enabled)
+        };
+        assert_eq!(load("{}").0.selectors_of("alertmanagerconfigs"), None);
+        let (own, _) = load("{alertmanagerConfigSelector: {matchLabels: {a: b}}}");
+        assert_eq!(own.selectors_of("alertmanagerconfigs").unwrap(), ["a=b", "kubernetes.io/metadata.name=alerts"]);
+        assert!(own.cluster_wide_routing.0.is_empty());
+        let (all, _) = load("{alertmanagerConfigSelector: {}, alertmanagerConfigNamespaceSelector: {}}");
+        assert_eq!(all.selectors_of("alertmanagerconfigs").unwrap(), ["", ""]);
+        for (strategy, wide) in [("None", "*"), ("OnNamespaceExceptForAlertmanagerNamespace", "alerts")] {
+            let (operator, _) = load(&format!("{{alertmanagerConfigMatcherStrategy: {{type: {strategy}}}}}"));
+            assert_eq!(operator.cluster_wide_routing.0, [wide]);
+        }
+        let smtp = json!({"smartHost": {"host": "mail", "port": "smtp"}, "requireTLS": false});
+        let (operator, needs_no_secret) =
+            load(&format!("{{alertmanagerConfiguration: {{name: r, global: {{smtp: {smtp}}}}}}}"));
+        let root = operator.alertmanager_configuration.0.unwrap();
+        assert_eq!((&*root.namespace, &*root.name, &root.global["smtp"]), ("alerts", "r", &smtp));
+        assert!(needs_no_secret);
     }
 
     #[test]

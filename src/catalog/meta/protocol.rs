@@ -64,6 +64,9 @@ pub const KNOWN_ISSUES: u32 = 15;
 /// Rollups keep the distribution of each hour, in a column of table schema 5.
 pub const SPREADS: u32 = 15;
 
+/// The alerting group may hold AlertmanagerConfig objects.
+pub const ALERTMANAGER_OBJECTS: u32 = 15;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

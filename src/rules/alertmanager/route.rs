@@ -46,8 +46,20 @@ pub struct Route {
 }
 
 impl Routes {
-    /// Takes the routes in preorder, and gives each its identity.
-    pub(super) fn new(mut routes: Vec<Route>) -> Self {
+    /// Joins trees that have the same root, each in preorder, and gives each route its identity.
+    pub(super) fn new(trees: Vec<Vec<Route>>) -> Self {
+        let mut trees = trees.into_iter();
+        let mut routes = trees.next().unwrap_or_default();
+        for tree in trees {
+            let offset = routes.len() - 1;
+            for mut route in tree {
+                route.children.iter_mut().for_each(|child| *child += offset);
+                match route.index {
+                    0 => routes[0].children.extend(route.children),
+                    index => routes.push(Route { index: index + offset, ..route }),
+                }
+            }
+        }
         let mut ordinals = BTreeMap::new();
         for route in &mut routes {
             // Stored groups depend on this hash: a change would notify them all again.

@@ -14,8 +14,8 @@ use crate::support::{prometheus, until};
 const SHOP: &str = "/apis/monitoring.coreos.com/v1/namespaces/shop";
 
 /// Defines the kind without a schema, and creates one object of it.
-async fn create(cluster: &Cluster, kind: &str, spec: &Value) {
-    let (plural, version) = (kind.to_lowercase() + "s", if kind == "ScrapeConfig" { "v1alpha1" } else { "v1" });
+pub(super) async fn create(cluster: &Cluster, kind: &str, spec: &Value) {
+    let (plural, version) = (kind.to_lowercase() + "s", if kind.ends_with("Config") { "v1alpha1" } else { "v1" });
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let definition = json!({
         "metadata": {"name": format!("{plural}.monitoring.coreos.com")},

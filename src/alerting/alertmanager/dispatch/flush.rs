@@ -218,7 +218,8 @@ impl Flush {
         let problem = Problem::new(kind, format!("{start} {name} of receiver {receiver} (tenant {tenant})."))
             .labelled(&[("receiver", receiver), ("integration", &name)])
             .about(format!("{tenant}/{receiver}/{name}/{group:?}"));
-        if compiled.is_own { problem.of(tenant) } else { problem }
+        let is_of_object = compiled.config.receiver(receiver).is_some_and(|receiver| receiver.is_of_object);
+        if compiled.is_own || is_of_object { problem.of(tenant) } else { problem }
     }
 
     /// A failure counts until the next flush has had time to try again, because its group or receiver may be gone.

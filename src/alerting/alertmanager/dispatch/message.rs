@@ -1,6 +1,6 @@
 //! Turns a notice into the request for its integration.
 //!
-//! *Invariants:* alerts appear in upstream's order. A tenant's own configuration always gets an address guard.
+//! *Invariants:* alerts appear in upstream's order. A delivery has the address guard of its integration.
 //!
 //! *Not here:* templates and payloads (`alertmanager`), sending (`flush`).
 
@@ -11,7 +11,6 @@ use super::context::Context;
 use super::plan::Notice;
 use crate::alertmanager::service::Compiled;
 use metrolith_model::{Labels, TenantId};
-use metrolith_net::http_client::AddressGuard;
 use metrolith_rules::alertmanager::receivers::{Attempt, Delivery, Notification, Verdict};
 use metrolith_rules::alertmanager::route::Route;
 use metrolith_rules::alertmanager::template::{AlertData, Data, GroupData};
@@ -59,7 +58,7 @@ impl Subject {
             Notification { templates: &config.templates, data: &data, group_key: &self.key, memo: &notice.memo };
         let mut message = integration.render(&notification)?;
         message.template_error = label_error.or(message.template_error);
-        let guard = config.trust.allowed_networks().map(AddressGuard::new);
+        let guard = integration.guard.clone();
         Ok(Delivery { integration, message, guard, issue: notice.issue, now_ms: context.clock.now_ms() })
     }
 }

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::compiled::{Compiled, compile};
+use super::compiled::{Compiled, Inputs, compile};
 use super::handle::{LocalFile, Reading, Service, compute};
 use super::majority::{REQUEST_WAIT, unexpected};
 use super::rates::BYTES_PER_ALERT;
@@ -21,7 +21,7 @@ use crate::alertmanager::state::{Changes, StoredConfig};
 use metrolith_config::Role;
 use metrolith_model::error::{Error, Kind};
 use metrolith_model::{NodeId, TenantId};
-use metrolith_rules::alertmanager::config::{Config, Source};
+use metrolith_rules::alertmanager::config::{Config, ObjectTrust, Source};
 use metrolith_rules::alertmanager::section::Trust;
 
 /// How often the file is read. Kubernetes replaces a mounted Secret without a signal.
@@ -29,23 +29,35 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Service {
-    /// The tenant's own configuration, or else the file's.
+    /// The tenant's own configuration, or else the file's, with the tenant's objects.
     #[metrolith_macros::boxed]
     pub async fn config(&self, tenant: &TenantId) -> Result<Option<Arc<Compiled>>, Error> {
-        let own = self.state().tenant(tenant).config.clone();
-        let (owner, source, trust) = match own {
-            Some(own) => (Some(tenant), own, Trust::tenant(tenant, &self.settings.limits_of(tenant))),
-            // A node that has never had a majority pages by its own file.
-            None => match self.state().file().or_else(|| self.file.lock().last_valid.clone()) {
-                Some(file) => (None, file, self.file_trust()),
-                None => return Ok(None),
-            },
-        };
-        self.compiled.get(owner, source, trust).await.map(Some).map_err(|reason| {
+        let inputs = self.inputs(tenant);
+        if inputs.base.is_none() && inputs.objects.by_name.is_empty() {
+            return Ok(None);
+        }
+        let is_own = inputs.is_own;
+        self.compiled.get(tenant, inputs).await.map(Some).map_err(|reason| {
             // Not every tenant that the file serves may see it.
-            let reason = if owner.is_some() { &reason } else { "see the node's log" };
+            let reason = if is_own { &reason } else { "see the node's log" };
             Error::new(Kind::Internal, format!("cannot use the stored Alertmanager configuration: {reason}"))
         })
+    }
+
+    pub(super) fn inputs(&self, tenant: &TenantId) -> Inputs {
+        let (state, limits) = (self.state().tenant(tenant), self.settings.limits_of(tenant));
+        let (base, trust) = match &state.config {
+            Some(own) => (Some(Arc::clone(own)), Trust::tenant(tenant, &limits)),
+            // A node that has never had a majority pages by its own file.
+            None => (self.state().file().or_else(|| self.file.lock().last_valid.clone()), self.file_trust()),
+        };
+        Inputs {
+            base,
+            is_own: state.config.is_some(),
+            trust,
+            objects: Arc::clone(&state.objects),
+            object_trust: ObjectTrust { trusted: self.file_trust(), others: Trust::object(&limits) },
+        }
     }
 
     /// Validates and stores a tenant's own configuration. [`Source::from_upload`] has checked its size.
@@ -78,7 +90,7 @@ impl Service {
         self.propose_config(tenant, None, false).await
     }
 
-    /// Removes the tenant's configuration, alerts, silences and notification log.
+    /// Removes the tenant's configuration, objects, alerts, silences and notification log.
     #[metrolith_macros::boxed]
     pub async fn delete_tenant(&self, tenant: &TenantId) -> Result<(), Error> {
         self.propose_config(tenant, None, true).await

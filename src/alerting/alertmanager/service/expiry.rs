@@ -38,7 +38,7 @@ impl Service {
             tokio::time::sleep(INTERVAL).await;
             let tenants = self.tenants();
             self.metrics.retain(&tenants);
-            self.compiled.retain(|tenant| self.state().tenant(tenant).config.is_some());
+            self.compiled.retain(|tenant| self.state().tenant(tenant).is_configured());
             self.rates.forget_idle(self.client().meta.clock.monotonic());
             for tenant in tenants {
                 if let Err(error) = self.expire_tenant(tenant.clone()).await {

@@ -1,4 +1,6 @@
-//! Converts alerts, silences and configurations to and from their messages.
+//! Converts alerts, silences, configurations and objects to and from their messages.
+//!
+//! *Invariants:* decoding checks no configuration or object, so replicas of different releases agree.
 //!
 //! *Not here:* commands (`commands`), snapshots (`snapshot`).
 
@@ -10,6 +12,7 @@ use super::data::StoredConfig;
 use crate::alertmanager::messages as proto;
 use metrolith_model::Labels;
 use metrolith_rules::alertmanager::alert::{Alert, Annotations};
+use metrolith_rules::alertmanager::config::{Object, Rights, Source};
 use metrolith_rules::alertmanager::silence::{Silence, SilenceId, SilenceMatcher};
 
 fn texts_digest(alert: &Alert) -> u64 {
@@ -122,11 +125,32 @@ pub(super) fn decode_silence(silence: proto::Silence) -> Option<Silence> {
 
 impl From<&StoredConfig> for proto::Config {
     fn from(config: &StoredConfig) -> Self {
-        let templates = config.templates.iter().cloned().map(|(name, text)| proto::Template { name, text }).collect();
-        Self { text: config.text.clone(), templates }
+        encode_texts(&config.text, &config.templates)
     }
 }
 
 pub(super) fn decode_config(config: proto::Config) -> Arc<StoredConfig> {
-    Arc::new(StoredConfig::new(config.text, config.templates.into_iter().map(|file| (file.name, file.text)).collect()))
+    let Source { text, templates } = decode_texts(config);
+    Arc::new(StoredConfig::new(text, templates))
+}
+
+pub(crate) fn encode_object(name: &str, Object { source, rights }: &Object) -> proto::Object {
+    let &Rights { is_trusted, is_cluster_wide, is_root } = rights;
+    let config = Some(encode_texts(&source.text, &source.templates));
+    proto::Object { name: name.to_owned(), config, is_trusted, is_cluster_wide, is_root }
+}
+
+pub(super) fn decode_object(object: proto::Object) -> (String, Object) {
+    let proto::Object { name, config, is_trusted, is_cluster_wide, is_root } = object;
+    let source = Arc::new(decode_texts(config.unwrap_or_default()));
+    (name, Object { source, rights: Rights { is_trusted, is_cluster_wide, is_root } })
+}
+
+fn encode_texts(text: &str, templates: &[(String, String)]) -> proto::Config {
+    let templates = templates.iter().cloned().map(|(name, text)| proto::Template { name, text }).collect();
+    proto::Config { text: text.to_owned(), templates }
+}
+
+fn decode_texts(config: proto::Config) -> Source {
+    Source { text: config.text, templates: config.templates.into_iter().map(|file| (file.name, file.text)).collect() }
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::codec::{decode_config, decode_silence};
-use super::data::{State, TenantState};
+use super::codec::{decode_config, decode_object, decode_silence};
+use super::data::{Objects, State, TenantState};
 use super::feed::Changes;
 use super::{alerts, groups};
 use crate::alertmanager::messages::{
-    AnnounceDispatcher, Forget, PutAlerts, PutSilences, SetConfig, SetFile, UpdateGroups,
+    AnnounceDispatcher, Forget, PutAlerts, PutSilences, SetConfig, SetFile, SetObjects, UpdateGroups,
 };
 use crate::replicated::command::{Command, CommandReply, VERSION, message_command, reply};
 use crate::replicated::state::CommandRejection;
@@ -62,6 +62,7 @@ commands! {
     30 Forget => forget -> ();
     31 UpdateGroups => update_groups -> Vec<u64>;
     32 AnnounceDispatcher => announce_dispatcher -> ();
+    38 SetObjects => set_objects -> ();
 }
 
 impl Applying<'_> {
@@ -84,6 +85,21 @@ impl Applying<'_> {
                 *state = TenantState::default();
             }
             state.config = config;
+        });
+        Ok(())
+    }
+
+    fn set_objects(self, command: SetObjects) -> Outcome<()> {
+        let tenant = tenant(&command.tenant)?;
+        self.state.change(&tenant, |state| {
+            let mut by_name = state.objects.by_name.clone();
+            for name in &command.removed {
+                by_name.remove(name);
+            }
+            by_name.extend(command.objects.into_iter().map(decode_object));
+            let objects = Objects::new(by_name);
+            self.changes.of(&tenant).is_reset = objects.digest != state.objects.digest;
+            state.objects = Arc::new(objects);
         });
         Ok(())
     }

@@ -15,6 +15,7 @@ use crate::alertmanager::messages::Group;
 use metrolith_model::cold::Tree;
 use metrolith_model::{NodeId, TenantId};
 use metrolith_rules::alertmanager::alert::{Alert, Fingerprint};
+use metrolith_rules::alertmanager::config::Object;
 use metrolith_rules::alertmanager::silence::{Silence, SilenceId};
 
 pub(crate) type GroupId = u64;
@@ -39,7 +40,7 @@ impl State {
     pub(super) fn change<T>(&mut self, tenant: &TenantId, change: impl FnOnce(&mut TenantState) -> T) -> T {
         let state = Arc::make_mut(self.tenants.entry(tenant.clone()).or_default());
         let result = change(state);
-        if state.config.is_none() && state.alerts.is_empty() && state.silences.is_empty() && state.groups.is_empty() {
+        if !state.is_configured() && state.alerts.is_empty() && state.silences.is_empty() && state.groups.is_empty() {
             self.tenants.remove(tenant);
         }
         result
@@ -51,7 +52,7 @@ impl State {
         self.dispatchers = BTreeSet::of(self.dispatchers.contains(&old).then_some(new));
     }
 
-    /// Removes the tenants' configurations and silences.
+    /// Removes the tenants' configurations and silences. Their objects stay, because only the API server has newer ones.
     pub(crate) fn forget_settings(&mut self) {
         for tenant in Vec::from_iter(self.tenants.keys().cloned()) {
             self.change(&tenant, |state| (state.config, state.silences, state.silences_bytes) = Default::default());
@@ -63,6 +64,7 @@ impl State {
 pub struct TenantState {
     /// The tenant's own configuration.
     pub config: Option<Arc<StoredConfig>>,
+    pub objects: Arc<Objects>,
     pub alerts: CowMap<Fingerprint, Arc<Alert>>,
     /// The memory of the alerts, counted as if they shared no text.
     pub alerts_bytes: u64,
@@ -77,6 +79,11 @@ pub struct TenantState {
 }
 
 impl TenantState {
+    /// Whether the tenant has more than the operator's file.
+    pub fn is_configured(&self) -> bool {
+        self.config.is_some() || !self.objects.by_name.is_empty()
+    }
+
     pub(super) fn insert_silence(&mut self, silence: Arc<Silence>) {
         self.remove_silence(silence.id);
         self.silences_bytes += u64::from(silence.compiled_bytes);
@@ -85,6 +92,28 @@ impl TenantState {
 
     pub(super) fn remove_silence(&mut self, id: SilenceId) {
         self.silences_bytes -= self.silences.remove(&id).map_or(0, |old| u64::from(old.compiled_bytes));
+    }
+}
+
+/// A tenant's AlertmanagerConfigs.
+#[derive(Debug, Default, PartialEq)]
+pub struct Objects {
+    /// By `NAMESPACE/NAME`, which is the order of their routes.
+    pub by_name: BTreeMap<String, Object>,
+    /// 0 if there are none.
+    pub digest: u128,
+}
+
+impl Objects {
+    pub(super) fn new(by_name: BTreeMap<String, Object>) -> Self {
+        let mut hasher = Xxh3::new();
+        for (name, Object { source, rights }) in &by_name {
+            hash_texts(&mut hasher, name, &[]);
+            hash_texts(&mut hasher, &source.text, &source.templates);
+            hasher.update(&[rights.is_trusted, rights.is_cluster_wide, rights.is_root].map(u8::from));
+        }
+        let digest = if by_name.is_empty() { 0 } else { hasher.digest128() };
+        Self { by_name, digest }
     }
 }
 
@@ -100,11 +129,15 @@ pub struct StoredConfig {
 impl StoredConfig {
     pub(crate) fn new(text: String, templates: Vec<(String, String)>) -> Self {
         let mut hasher = Xxh3::new();
-        for part in templates.iter().flat_map(|(name, text)| [name, text]).chain([&text]) {
-            hasher.update(part.as_bytes());
-            hasher.update(&[0xff]);
-        }
+        hash_texts(&mut hasher, &text, &templates);
         Self { text, templates, digest: hasher.digest128() }
+    }
+}
+
+fn hash_texts(hasher: &mut Xxh3, text: &str, templates: &[(String, String)]) {
+    for part in templates.iter().flat_map(|(name, text)| [name.as_str(), text]).chain([text]) {
+        hasher.update(part.as_bytes());
+        hasher.update(&[0xff]);
     }
 }
 

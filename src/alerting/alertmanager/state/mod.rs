@@ -23,9 +23,9 @@ mod snapshot;
 pub(crate) mod tests;
 
 pub(crate) use alerts::{Arrival, footprint, is_near};
-pub(crate) use codec::encode_alert;
+pub(crate) use codec::{encode_alert, encode_object};
 pub(crate) use commands::is_command;
 pub use data::TenantState;
-pub(crate) use data::{State, StoredConfig};
+pub(crate) use data::{Objects, State, StoredConfig};
 pub(crate) use feed::{Changes, Feed, TenantChanges};
 pub(crate) use handle::StateHandle;

@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::codec::{AlertDecoder, decode_config, decode_silence, encode_alert};
-use super::data::{State, TenantState};
+use super::codec::{AlertDecoder, decode_config, decode_object, decode_silence, encode_alert, encode_object};
+use super::data::{Objects, State, TenantState};
 use crate::alertmanager::messages::{Group, Section, Shared, SnapshotPart};
 use metrolith_model::codec::Malformed;
+use metrolith_model::cold::CollectTree;
 use metrolith_model::{NodeId, TenantId};
 use metrolith_rules::alertmanager::silence::Silence;
 
@@ -64,6 +65,9 @@ impl State {
     fn read_tenant(&mut self, part: SnapshotPart, decoder: &mut AlertDecoder) -> Option<()> {
         self.change(&TenantId::new(&part.tenant).ok()?, |state| {
             state.config = part.config.map(decode_config).or(state.config.take());
+            if !part.objects.is_empty() {
+                state.objects = Arc::new(Objects::new(part.objects.into_iter().map(decode_object).collect_tree()));
+            }
             for alert in &part.alerts {
                 state.insert_alert(Arc::new(decoder.decode(alert, None)?));
             }
@@ -82,6 +86,7 @@ impl State {
 
 fn write_tenant(tenant: &TenantId, state: &TenantState, out: &mut dyn Write) -> io::Result<()> {
     let mut config = state.config.as_deref().map(Into::into);
+    let mut objects = state.objects.by_name.iter().map(|(name, object)| encode_object(name, object));
     let mut alerts = state.alerts.values().map(|alert| encode_alert(alert, None));
     let mut silences = state.silences.values().map(|silence| Silence::clone(silence).into());
     let mut groups = state.groups.values().map(|group| Group::clone(group));
@@ -91,6 +96,7 @@ fn write_tenant(tenant: &TenantId, state: &TenantState, out: &mut dyn Write) -> 
             shared: None,
             tenant: tenant.as_str().into(),
             config: config.take(),
+            objects: objects.by_ref().collect(),
             alerts_version: state.alerts_version,
             silences_version: state.silences_version,
             alerts: alerts.by_ref().take(PART_ITEMS).collect(),

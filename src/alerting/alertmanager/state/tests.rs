@@ -2,14 +2,15 @@
 
 use super::*;
 use crate::alertmanager::messages::{
-    AnnounceDispatcher, Attempt, Config, Flush, Forget, Group, GroupUpdate, Integration, Matcher, Notified, PutAlerts,
-    PutSilences, SetConfig, SetFile, Silence, Template, UpdateGroups,
+    AnnounceDispatcher, Attempt, Config, Flush, Forget, Group, GroupUpdate, Integration, Matcher, Notified, Object,
+    PutAlerts, PutSilences, SetConfig, SetFile, SetObjects, Silence, Template, UpdateGroups,
 };
 use crate::messages::RaiseLevel;
 use crate::replicated::command::{Command, RecordPulse};
 use crate::replicated::machine::{AlertingStateHandle, Machine};
 use crate::replicated::state::CommandRejection;
 use metrolith_catalog::meta::protocol::ALERTMANAGER;
+use metrolith_fixtures::golden::golden_list;
 use metrolith_model::{Labels, NodeId, TenantId};
 use metrolith_raft::StateMachine;
 use metrolith_rules::alertmanager::alert::{Alert, Annotations, PostedAlert};
@@ -120,6 +121,38 @@ fn a_resend_carries_no_text_and_wakes_nobody() {
         assert!(stored.has_texts_of(&first) && stored.ends_at == ends_at * 1000, "{what}");
     }
     assert_eq!(before.alert(first.fingerprint).unwrap().ends_at, 250_000, "a snapshot does not change");
+}
+
+#[test]
+fn objects_are_replaced_one_by_one_and_a_repeat_wakes_nobody() {
+    let object = |name: &str| Object {
+        name: name.into(),
+        config: Some(config("{}")),
+        is_trusted: true,
+        is_cluster_wide: false,
+        is_root: true,
+    };
+    let set = |objects, removed| SetObjects { tenant: "t".into(), objects, removed };
+    let (mut replica, first) = (Replica::default(), set(vec![object("a/c"), object("b/c")], vec!["c/c".into()]));
+    replica.apply(&first).unwrap();
+    let mut snapshot = Vec::new();
+    replica.state.snapshot().write(&mut snapshot).unwrap();
+    let golden = golden_list("alertmanager_objects_1.bin", &[first.encode(), snapshot.into()]);
+    assert_eq!(State::read(&golden[1]).unwrap(), replica.state.snapshot());
+
+    let feed = replica.state.subscribe();
+    feed.take();
+    for (command, is_change) in [
+        (first, false),
+        (set(vec![Object { is_trusted: false, ..object("a/c") }], Vec::new()), true),
+        (set(Vec::new(), vec!["a/c".into()]), true),
+    ] {
+        replica.apply(&command).unwrap();
+        assert_eq!(feed.take().of(&tenant()).is_reset, is_change);
+    }
+    assert_eq!(Vec::from_iter(replica.state.tenant(&tenant()).objects.by_name.keys()), ["b/c"]);
+    replica.apply(&set(Vec::new(), vec!["b/c".into()])).unwrap();
+    assert!(replica.state.tenants().is_empty());
 }
 
 #[test]

@@ -75,7 +75,7 @@ impl Context {
             return Ok(false);
         }
         // Another node may just have acknowledged one.
-        Ok(service.read(&self.tenant).await?.config.is_none())
+        Ok(!service.read(&self.tenant).await?.is_configured())
     }
 
     /// Computes an answer away from the async workers. A caller that streams it keeps the permit until it is sent.

@@ -10,7 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::FutureExt;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::client::Server;
@@ -25,9 +26,17 @@ use metrolith_env::memory::Memory;
 #[serde(default)]
 pub struct Document {
     pub metadata: Metadata,
+    /// If it is too deep to read, a text that says so.
+    #[serde(deserialize_with = "spec_or_error")]
     pub spec: Value,
     /// Of a ConfigMap, or in Base64 of a Secret.
     pub data: BTreeMap<String, String>,
+}
+
+/// The server checks no child route of an AlertmanagerConfig, and one deep object must not fail the whole list.
+fn spec_or_error<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::Error> {
+    let text = Box::<RawValue>::deserialize(deserializer)?;
+    Ok(serde_json::from_str(text.get()).unwrap_or_else(|error| error.to_string().into()))
 }
 
 impl Watched for Document {

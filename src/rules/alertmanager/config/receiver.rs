@@ -20,14 +20,16 @@ pub struct Receiver {
     pub labels: BTreeMap<String, String>,
     /// Empty for a receiver that discards its alerts.
     pub integrations: Vec<Arc<Integration>>,
+    /// Whether an AlertmanagerConfig defines it.
+    pub is_of_object: bool,
 }
 
-pub(super) fn read_all(top: &Section<'_>, global: &Section<'_>) -> Vec<Receiver> {
-    let (globals, global_bytes, mut names) = (Globals::read(global), global.bytes(), BTreeSet::new());
+pub(super) fn read_all(top: &Section<'_>, globals: &Globals) -> Vec<Receiver> {
+    let mut names = BTreeSet::new();
     let read_unique = |section: Section<'_>| {
         // Each integration may copy the global settings.
-        section.reserve(global_bytes.saturating_mul(section.listed_items()));
-        let receiver = read(&section, &globals);
+        section.reserve(globals.bytes.saturating_mul(section.listed_items()));
+        let receiver = read(&section, globals);
         if !names.insert(receiver.name.clone()) {
             section.fail("name", format_args!("notification config name {:?} is not unique", receiver.name));
         }
@@ -52,5 +54,6 @@ fn read(section: &Section<'_>, globals: &Globals) -> Receiver {
         let error = format!("receiver {name:?}: msteams_configs is not supported: use msteamsv2_configs");
         section.fail("msteams_configs", error);
     }
-    Receiver { name, labels, integrations: read_integrations(section, globals).into_iter().map(Arc::new).collect() }
+    let integrations = read_integrations(section, globals).into_iter().map(Arc::new).collect();
+    Receiver { name, labels, integrations, is_of_object: false }
 }

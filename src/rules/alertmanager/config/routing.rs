@@ -11,7 +11,7 @@ use super::receiver::Receiver;
 use crate::alertmanager::inhibit_rule::InhibitRule;
 use crate::alertmanager::intervals::TimeIntervals;
 use crate::alertmanager::matcher::{Matcher, anchored, format_list, parse_list};
-use crate::alertmanager::route::{Route, Routes};
+use crate::alertmanager::route::Route;
 use crate::alertmanager::section::Section;
 use metrolith_model::MatchOp;
 use metrolith_model::cold::{ColdSort, CollectTree};
@@ -28,9 +28,30 @@ struct TreeReader<'a> {
     routes: Vec<Route>,
 }
 
-pub(super) fn read_routes(top: &Section<'_>, receivers: &[Receiver], intervals: &TimeIntervals) -> Routes {
-    let receivers = receivers.iter().map(|receiver| receiver.name.as_str()).collect_tree();
-    let mut tree = TreeReader { receivers, intervals, routes: Vec::new() };
+/// Reads `route` as the only child of `root`, and returns that tree in preorder.
+pub(super) fn read_branch(
+    top: &Section<'_>,
+    root: &Route,
+    receivers: &[Receiver],
+    intervals: &TimeIntervals,
+) -> Vec<Route> {
+    let mut tree = TreeReader::new(receivers, intervals);
+    tree.routes.push(Route { children: Vec::new(), ..root.clone() });
+    if let Some(section) = top.section("route") {
+        let child = tree.read(&section, root);
+        // It would inherit the root's receiver, which is not its own.
+        if section.text("receiver").is_none_or(|name| name.is_empty()) {
+            section.fail("receiver", "the first route must name a receiver");
+        }
+        tree.routes[0].children.push(child.index);
+        tree.add(&section, child);
+    }
+    tree.routes
+}
+
+/// Returns the tree in preorder.
+pub(super) fn read_routes(top: &Section<'_>, receivers: &[Receiver], intervals: &TimeIntervals) -> Vec<Route> {
+    let mut tree = TreeReader::new(receivers, intervals);
     let defaults =
         Route { group_wait_ms: 30_000, group_interval_ms: 300_000, repeat_interval_ms: 14_400_000, ..Route::default() };
     let section = top.section_or_empty("route");
@@ -55,10 +76,15 @@ pub(super) fn read_routes(top: &Section<'_>, receivers: &[Receiver], intervals: 
     if let Some((_, key, message)) = faults.into_iter().find(|(is_fault, ..)| *is_fault) {
         section.fail(key, message);
     }
-    Routes::new(tree.routes)
+    tree.routes
 }
 
-impl TreeReader<'_> {
+impl<'a> TreeReader<'a> {
+    fn new(receivers: &'a [Receiver], intervals: &'a TimeIntervals) -> Self {
+        let receivers = receivers.iter().map(|receiver| receiver.name.as_str()).collect_tree();
+        Self { receivers, intervals, routes: Vec::new() }
+    }
+
     /// Adds a route, and reads all routes below it.
     fn add(&mut self, section: &Section<'_>, route: Route) {
         if route.key.len() > MAX_TENANT_KEY_KIB << 10 && !section.trust().is_operator() {

@@ -6,20 +6,25 @@
 
 use std::sync::Arc;
 
+use url::Url;
+
 use super::client::Client;
 use super::email::SmtpGlobals;
 use super::secret::Secret;
 use super::settings::{secret, secret_url, url};
 use crate::alertmanager::section::Section;
-use metrolith_config::http::HttpSection;
+use metrolith_config::http::{HttpConfig, HttpSection};
+use metrolith_net::http_client::AddressGuard;
 
 const VICTOROPS_API_URL: &str = "https://alert.victorops.com/integrations/generic/20131114/alert/";
 
 pub(crate) struct Globals {
+    /// That of the configuration, which has chosen the addresses here.
+    pub(super) guard: Option<AddressGuard>,
     /// Serves the integrations without an `http_config` of their own.
     pub(super) client: Arc<Client>,
     /// What a copy of a setting takes at most.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
     pub(super) smtp: SmtpGlobals,
     pub(super) slack_api_url: Option<Secret>,
     pub(super) slack_app_token: Option<Secret>,
@@ -46,6 +51,7 @@ pub(crate) struct Globals {
 impl Globals {
     pub(crate) fn read(section: &Section) -> Self {
         let globals = Self {
+            guard: section.trust().guard(),
             client: Arc::new(Client::new(
                 section.http_config().unwrap_or_else(|| HttpSection::default().http_config()),
             )),
@@ -79,4 +85,51 @@ impl Globals {
         }
         globals
     }
+
+    /// Every field is named, so that a new secret cannot pass unnoticed.
+    pub(super) fn without_credentials(&self, keeps_proxy: bool) -> Self {
+        let own = &self.client.config;
+        let http = HttpConfig {
+            tls_config: own.tls_config.without_certificate(),
+            proxy: if keeps_proxy { own.proxy.clone() } else { Default::default() },
+            follow_redirects: own.follow_redirects,
+            enable_http2: own.enable_http2,
+            ..HttpSection::default().http_config()
+        };
+        Self {
+            guard: self.guard.clone(),
+            client: Arc::new(Client::new(http)),
+            bytes: self.bytes,
+            smtp: self.smtp.without_credentials(),
+            slack_api_url: None,
+            slack_app_token: None,
+            slack_app_url: without_login(&self.slack_app_url),
+            pagerduty_url: without_login(&self.pagerduty_url),
+            opsgenie_api_url: without_login(&self.opsgenie_api_url),
+            opsgenie_api_key: None,
+            telegram_api_url: without_login(&self.telegram_api_url),
+            telegram_bot_token: None,
+            wechat_api_url: without_login(&self.wechat_api_url),
+            wechat_api_secret: None,
+            wechat_api_corp_id: self.wechat_api_corp_id.clone(),
+            jira_api_url: without_login(&self.jira_api_url),
+            mattermost_webhook_url: None,
+            rocketchat_api_url: without_login(&self.rocketchat_api_url),
+            rocketchat_token: None,
+            rocketchat_token_id: None,
+            victorops_api_url: without_login(&self.victorops_api_url),
+            victorops_api_key: None,
+            webex_api_url: without_login(&self.webex_api_url),
+        }
+    }
+}
+
+/// An invalid URL becomes empty.
+fn without_login(text: &str) -> Arc<str> {
+    let stripped = Url::parse(text).ok().and_then(|mut url| {
+        url.set_password(None).ok()?;
+        url.set_username("").ok()?;
+        Some(url)
+    });
+    stripped.as_ref().map_or("", Url::as_str).into()
 }

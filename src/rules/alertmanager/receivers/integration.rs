@@ -14,6 +14,7 @@ use super::client::{Client, Session};
 use super::delivery::Delivery;
 use super::email::{Email, Mail};
 use super::globals::Globals;
+use super::inheritance::{ADVICE, Inheritance, address_keys};
 use super::known_issue::KnownIssue;
 use super::render::{Notification, Rendering};
 use super::services::{
@@ -22,7 +23,8 @@ use super::services::{
 };
 use super::settings;
 use crate::alertmanager::section::Section;
-use metrolith_config::http::ProxyConfig;
+use metrolith_config::http::{HttpConfig, ProxyConfig};
+use metrolith_net::http_client::AddressGuard;
 
 /// Upstream has none, so one dead connection costs it a whole `group_interval`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -106,6 +108,8 @@ pub struct Integration {
     pub send_resolved: bool,
     /// The time for one attempt.
     pub timeout: Duration,
+    /// Set if a tenant has chosen the address.
+    pub guard: Option<AddressGuard>,
     channel: Channel,
 }
 
@@ -150,18 +154,24 @@ pub(crate) fn read_integrations(receiver: &Section, globals: &Globals) -> Vec<In
     let mut integrations = Vec::new();
     for kind in Kind::ALL {
         for (index, section) in receiver.sections(kind.key()).into_iter().enumerate() {
-            integrations.push(Integration {
-                kind,
-                index,
-                send_resolved: section
-                    .boolean("send_resolved")
-                    .unwrap_or(!matches!(kind, Kind::Email | Kind::Slack | Kind::WeChat | Kind::RocketChat)),
-                timeout: read_timeout(&section),
-                channel: read_channel(kind, &section, globals),
-            });
+            integrations.push(read_integration(kind, index, &section, globals));
         }
     }
     integrations
+}
+
+fn read_integration(kind: Kind, index: usize, section: &Section, globals: &Globals) -> Integration {
+    let resolves_by_default = !matches!(kind, Kind::Email | Kind::Slack | Kind::WeChat | Kind::RocketChat);
+    let send_resolved = section.boolean("send_resolved").unwrap_or(resolves_by_default);
+    let timeout = read_timeout(section);
+    let own_http = if kind == Kind::Email { None } else { section.http_config() };
+    let Inheritance { narrowed, guard } = Inheritance::of(kind, section, own_http.as_ref(), globals);
+    let failures = section.failures();
+    let channel = read_channel(kind, section, own_http, narrowed.as_ref().unwrap_or(globals));
+    if section.failures() > failures && narrowed.is_some() && address_keys(kind).is_some() {
+        section.fail("", ADVICE);
+    }
+    Integration { kind, index, send_resolved, timeout, guard, channel }
 }
 
 fn read_timeout(section: &Section) -> Duration {
@@ -172,8 +182,7 @@ fn read_timeout(section: &Section) -> Duration {
     timeout.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT)
 }
 
-fn read_channel(kind: Kind, section: &Section, globals: &Globals) -> Channel {
-    let own_http = if kind == Kind::Email { None } else { section.http_config() };
+fn read_channel(kind: Kind, section: &Section, own_http: Option<HttpConfig>, globals: &Globals) -> Channel {
     let service: Box<dyn Service> = match kind {
         Kind::Email => return Channel::Email(Box::new(Email::read(section, &globals.smtp))),
         Kind::Webhook => Box::new(Webhook::read(section)),

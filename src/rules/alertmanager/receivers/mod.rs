@@ -2,6 +2,7 @@
 //!
 //! *Flow:*
 //! 1. `integration` reads the settings of one of the `services` or of `email`, with defaults from `globals`.
+//!    `inheritance` narrows those for an AlertmanagerConfig.
 //! 2. It renders a notification once (`render`, `structured`, `cut`, `normal`) into a mail or into HTTP requests (`call`).
 //! 3. `delivery` makes an `attempt` to hand it over. `client` sends the requests and judges the answers.
 //!    An attempt at Jira also gets and returns what is known of the group's issue (`known_issue`).
@@ -20,6 +21,7 @@ mod cut;
 mod delivery;
 mod email;
 mod globals;
+mod inheritance;
 mod integration;
 mod known_issue;
 mod normal;

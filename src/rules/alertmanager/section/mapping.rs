@@ -18,12 +18,10 @@ use super::trust::Trust;
 use metrolith_config::http::Secret;
 use metrolith_config::syntax::explain;
 use metrolith_config::unknown_key_message;
-use metrolith_config::yaml::{self, Dialect, Entry, Node, Use, YamlDecoder, YamlKind, YamlNode, to_yaml};
+use metrolith_config::yaml::{self, Dialect, Entry, Node, Use, YamlDecoder, YamlKind, YamlNode};
 use metrolith_model::cold::CollectTree;
 use metrolith_model::time::parse_duration_ms;
 
-/// Limits what a short upload can compile to: regular expressions, and copies of inherited settings.
-const MAX_TENANT_MIB: usize = 128;
 /// Estimated memory of one route, integration or time interval, besides its texts.
 const ITEM_BYTES: usize = 4 << 10;
 /// A longer unknown key is no misspelled one.
@@ -252,17 +250,28 @@ impl<'a> Section<'a> {
     /// Counts memory that the compiled configuration needs. If it is too much, records an error and returns false.
     pub(crate) fn reserve(&self, bytes: usize) -> bool {
         let mut reading = self.reading.borrow_mut();
-        let fits = |bytes| self.trust.is_operator() || bytes <= MAX_TENANT_MIB << 20;
+        let fits = |bytes| bytes <= self.trust.max_bytes();
         let before = reading.reserved_bytes;
         reading.reserved_bytes = before.saturating_add(bytes);
         if fits(before) && !fits(reading.reserved_bytes) {
             reading.malformed.push(&format!(
-                "line {}: the configuration needs more than {MAX_TENANT_MIB} MiB of memory: use fewer routes, \
+                "line {}: the configuration needs more than {} MiB of memory: use fewer routes, \
                  receivers or complex regular expressions",
-                self.line
+                self.line,
+                self.trust.max_bytes() >> 20
             ));
         }
         fits(reading.reserved_bytes)
+    }
+
+    /// The memory that the whole document has reserved so far.
+    pub(crate) fn reserved_bytes(&self) -> usize {
+        self.reading.borrow().reserved_bytes
+    }
+
+    /// How many invalid settings the whole document has so far.
+    pub(crate) fn failures(&self) -> usize {
+        self.reading.borrow().invalid.0.len()
     }
 
     /// The approximate size of all settings in this section.
@@ -285,15 +294,15 @@ impl<'a> Section<'a> {
         self.reading.borrow().warnings.0.clone()
     }
 
-    /// Writes the section without comments, and without the secrets read so far. Omits the keys `unread`.
-    pub(crate) fn redacted(&self, unread: &[&str]) -> Result<String, String> {
+    /// The section without the secrets read so far. Omits the keys `unread`.
+    pub(crate) fn redacted(&self, unread: &[&str]) -> Result<Value, String> {
         let reading = self.reading.borrow();
         let mut value =
             self.node.map_or(Ok(Value::Null), |node| node.json(&|node, text| reading.redacted(node, text)))?;
         if let Value::Object(entries) = &mut value {
             entries.retain(|key, _| !unread.contains(&key.as_str()));
         }
-        to_yaml(&value).map_err(|error| error.to_string())
+        Ok(value)
     }
 
     fn get(&self, key: &str) -> Option<&'a Node> {

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 
 use metrolith_config::Limits;
 use metrolith_model::TenantId;
+use metrolith_net::http_client::AddressGuard;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Trust {
@@ -15,6 +16,8 @@ pub enum Trust {
     Operator { directory: PathBuf },
     /// An uploaded configuration.
     Tenant { secrets_directory: Option<PathBuf>, networks: Vec<IpNet>, allows_proxies: bool },
+    /// An AlertmanagerConfig outside the trusted namespaces. Namespaces may share a tenant, so it reads no file.
+    Object { networks: Vec<IpNet>, allows_proxies: bool },
 }
 
 impl Trust {
@@ -32,26 +35,45 @@ impl Trust {
         }
     }
 
+    pub fn object(limits: &Limits) -> Self {
+        let networks = limits.alertmanager_allowed_networks.0.clone();
+        Self::Object { networks, allows_proxies: limits.alertmanager_allow_proxies }
+    }
+
     pub(crate) fn is_operator(&self) -> bool {
         matches!(self, Self::Operator { .. })
     }
 
-    /// The private networks that receivers may reach. `None` allows all.
-    pub fn allowed_networks(&self) -> Option<&[IpNet]> {
+    /// Restricts the addresses that receivers may reach. `None` allows all.
+    pub(crate) fn guard(&self) -> Option<AddressGuard> {
         match self {
             Self::Operator { .. } => None,
-            Self::Tenant { networks, .. } => Some(networks),
+            Self::Tenant { networks, .. } | Self::Object { networks, .. } => Some(AddressGuard::new(networks)),
         }
     }
 
-    pub(super) fn allows_proxies(&self) -> bool {
-        !matches!(self, Self::Tenant { allows_proxies: false, .. })
+    pub(crate) fn allows_proxies(&self) -> bool {
+        match self {
+            Self::Operator { .. } => true,
+            Self::Tenant { allows_proxies, .. } | Self::Object { allows_proxies, .. } => *allows_proxies,
+        }
+    }
+
+    /// Limits what a short text can compile to: regular expressions, and copies of inherited settings. The objects of
+    /// a namespace share theirs.
+    pub(super) fn max_bytes(&self) -> usize {
+        match self {
+            Self::Operator { .. } => usize::MAX,
+            Self::Tenant { .. } => 128 << 20,
+            Self::Object { .. } => 32 << 20,
+        }
     }
 
     /// Resolves a path without touching the disk. The error says what to do instead.
     pub(super) fn resolve(&self, path: &Path) -> Result<PathBuf, &'static str> {
         match self {
             Self::Operator { directory } => Ok(directory.join(path)),
+            Self::Object { .. } => Err("name a Secret: only objects in operator.trusted_namespaces may read a file"),
             Self::Tenant { secrets_directory: None, .. } => {
                 Err("give the value inline, or ask the operator to set alertmanager_secrets_dir")
             }

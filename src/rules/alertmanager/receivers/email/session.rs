@@ -22,8 +22,6 @@ use super::settings::SmtpGlobals;
 use super::wire::Wire;
 use metrolith_net::http_client::{AddressGuard, connect_tcp, start_tls};
 
-const IMPLICIT_TLS_PORT: u16 = 465;
-
 /// Why a mail was not sent. The text may quote a secret.
 pub(super) struct Failure {
     pub verdict: Verdict,
@@ -67,7 +65,7 @@ impl Session {
             let text = format!("cannot connect to the smarthost: {error}");
             if AddressGuard::has_refused(&error) { Failure::rejected(text) } else { Failure::retry(text) }
         })?;
-        if settings.force_implicit_tls.unwrap_or(settings.port == IMPLICIT_TLS_PORT) {
+        if settings.has_implicit_tls() {
             return Self::encrypt(settings, tcp, b"", says_helo).await;
         }
         if !settings.require_tls {

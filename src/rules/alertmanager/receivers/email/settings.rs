@@ -12,6 +12,7 @@ use crate::alertmanager::section::{SecretSource, Section};
 use metrolith_config::http::TlsConfig;
 
 const MAX_HEADERS: usize = 100;
+const IMPLICIT_TLS_PORT: u16 = 465;
 pub(super) const DEFAULT_SUBJECT: &str = r#"{{ template "email.default.subject" . }}"#;
 pub(super) const DEFAULT_HTML: &str = r#"{{ template "email.default.html" . }}"#;
 pub(super) const THREAD_HEADERS: [&str; 2] = ["References", "In-Reply-To"];
@@ -37,6 +38,30 @@ pub(crate) struct SmtpGlobals {
 impl SmtpGlobals {
     pub(crate) fn read(section: &Section) -> Self {
         Self { hello: "localhost".into(), require_tls: true, ..Self::default() }.overridden(section, "smtp_")
+    }
+
+    pub(crate) fn without_credentials(&self) -> Self {
+        Self {
+            from: Arc::clone(&self.from),
+            host: Arc::clone(&self.host),
+            port: self.port,
+            hello: Arc::clone(&self.hello),
+            require_tls: self.require_tls,
+            force_implicit_tls: self.force_implicit_tls,
+            tls: Arc::new(self.tls.without_certificate()),
+            ..Self::default()
+        }
+    }
+
+    /// Whether an entry that keeps the smarthost may protect its connection less than these settings do.
+    pub(crate) fn are_weakened_by(&self, entry: &Section) -> bool {
+        let own = self.overridden(entry, "");
+        let encrypts = |settings: &Self| settings.require_tls || settings.has_implicit_tls();
+        own.tls != self.tls || (encrypts(self) && !encrypts(&own))
+    }
+
+    pub(super) fn has_implicit_tls(&self) -> bool {
+        self.force_implicit_tls.unwrap_or(self.port == IMPLICIT_TLS_PORT)
     }
 
     fn overridden(&self, section: &Section, prefix: &str) -> Self {
