@@ -201,7 +201,7 @@ kinds! {
             "A job differs between nodes, so some of its targets may not be scraped.";
     OBJECTS_REJECTED: "objects_rejected", WARNING, "MetrolithObjectsRejected",
         "The page Targets or the node's log names the cause: an object, a permission, or the API server."
-        => OBJECT_REJECTED: "MetrolithObjectsRejected", Operator, "A monitor or a PrometheusRule is not in effect.";
+        => OBJECT_REJECTED: "MetrolithObjectsRejected", Operator, "An object of the Prometheus Operator is not in effect.";
     SENDING_IMPAIRED: "sending_impaired", WARNING, "MetrolithSendingImpaired",
         "Repair the receiver, or correct its entry of `remote_write` and reload. Samples wait for `sending.max_backlog`."
         => REMOTE_WRITE_FAILING: "MetrolithRemoteWriteFailing", Node,

@@ -24,6 +24,7 @@ use crate::http::restriction::AsReader;
 use crate::http::rules::state::{format_evaluation_time, label_map};
 use crate::http::team::Team;
 use crate::http::tenant::Tenant;
+use crate::operator::namespace_of_warning;
 use metrolith_config::relabel::Relabel;
 use metrolith_config::value::SettingValue;
 use metrolith_env::work::run_blocking;
@@ -91,12 +92,20 @@ fn own_targets(team: &Team, mut found: Targets) -> Targets {
     Targets { active: found.active, warnings: own_warnings(team, found.warnings), ..Targets::default() }
 }
 
-/// Warnings name jobs and targets of any team.
-fn own_warnings(team: &Team, warnings: Vec<String>) -> Vec<String> {
-    if warnings.is_empty() || !team.is_restricted() {
+/// Warnings name jobs and targets of any team. A team sees those about the objects of its namespaces.
+fn own_warnings(team: &Team, mut warnings: Vec<String>) -> Vec<String> {
+    if !team.is_restricted() {
         return warnings;
     }
-    vec!["targets may be missing: a caller with access to the whole tenant sees why".to_owned()]
+    let count = warnings.len();
+    // A selector that only excludes others' labels does not make a namespace the team's.
+    let is_by_label = !team.owns(&Labels::empty());
+    let is_own = |namespace: &str| is_by_label && team.owns(&Labels::from_pairs([("namespace", namespace)]));
+    warnings.retain(|warning| namespace_of_warning(warning).is_some_and(is_own));
+    if warnings.len() < count {
+        warnings.push("targets may be missing: a caller with access to the whole tenant sees why".to_owned());
+    }
+    warnings
 }
 
 /// `GET /api/v1/scrape_pools`.
@@ -259,4 +268,22 @@ fn describe_step(rule: &Relabel, output: Option<&Labels>) -> Value {
         "output": output.map(label_map).unwrap_or_default(),
         "keep": output.is_some(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use metrolith_model::Selectors;
+
+    #[test]
+    fn a_team_sees_why_the_objects_of_its_namespace_are_invalid() {
+        let seen_by = |selector: &str| {
+            let team = Team(Some(Arc::new(Selectors::new([parse_selector(selector).unwrap()]).unwrap())));
+            let all = ["AlertmanagerConfig shop/a: why", "PodMonitor bank/b: secret", "job shop/c: secret"];
+            own_warnings(&team, all.map(String::from).into()).join("\n")
+        };
+        let own = seen_by("{namespace='shop'}");
+        assert!(own.contains("shop/a: why") && !own.contains("secret"), "{own}");
+        assert!(seen_by("{team='shop'}").starts_with("targets may be missing"));
+    }
 }
