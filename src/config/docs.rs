@@ -37,8 +37,8 @@ The defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_byt
 256 GiB. A budget that you set leaves less for the others. The log and `/config` show the results;
 `--help` and `config check` do not.
 
-Durations use Prometheus syntax (`15s`, `1h30m`). Sizes are in bytes or end in `KiB`, `MiB`, `GiB`, `TiB`.
-As in Kubernetes, the `B` may be left out.
+Durations use Prometheus syntax (`15s`, `1h30m`). Sizes are in bytes, and may be any Kubernetes quantity (`1.5Gi`, `500M`, `12e6`).
+A binary suffix may end in `B`, as in `64MiB`.
 
 ```yaml
 data_dir: /var/lib/metrolith

@@ -47,6 +47,7 @@ pub(crate) mod live;
 pub mod operator;
 pub mod otlp;
 mod paths;
+pub mod quantity;
 mod read_only;
 pub mod relabel;
 pub mod remote_read;

@@ -1,7 +1,7 @@
 //! The value types of settings, and their syntax in files and flags.
 //!
-//! *Invariants:* `set(show())` gives the same value back. Durations carry their unit when written; sizes are bytes,
-//! with `KiB`, `MiB`, `GiB`, `TiB` as allowed suffixes. As in Kubernetes, the `B` may be left out.
+//! *Invariants:* `set(show())` gives the same value back. Durations carry their unit when written; a size is a
+//! Kubernetes quantity of bytes, in which a binary suffix may end in `B`.
 //!
 //! *Not here:* the list of settings (`config::settings`).
 
@@ -13,6 +13,7 @@ use std::time::Duration;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
 
+use crate::quantity::Quantity;
 use metrolith_model::time::{format_duration_ms, parse_duration_ms};
 
 /// A type a setting may have.
@@ -64,14 +65,16 @@ impl fmt::Debug for ByteSize {
 impl SettingValue for ByteSize {
     fn set(&mut self, text: &str) -> Result<(), String> {
         let invalid = || format!("expected a number of bytes such as 1048576 or 64MiB, got {text:?}");
-        let (number, shift) = SIZE_UNITS
-            .iter()
-            .find_map(|(suffix, shift)| {
-                Some((text.strip_suffix(suffix).or_else(|| text.strip_suffix(&suffix[..2]))?, *shift))
-            })
-            .unwrap_or((text, 0));
-        let number: u64 = number.trim_end().parse().map_err(|_| invalid())?;
-        self.0 = number.checked_mul(1 << shift).ok_or_else(invalid)?;
+        let unit = text.strip_suffix('B').filter(|rest| rest.ends_with('i')).unwrap_or(text);
+        let number = unit.trim_end_matches(char::is_alphabetic);
+        let suffix = &unit[number.len()..];
+        let quantity = Quantity::parse(&format!("{}{suffix}", number.trim_end()));
+        let bytes = quantity.and_then(Quantity::to_u64).ok_or_else(invalid)?;
+        // Kubernetes writes 1.1Gi as 1181116006400m, but whoever writes 512m means what Docker and Java read.
+        if suffix == "m" && (1..Self::kib(1).0).contains(&bytes) {
+            return Err(format!("{text:?} means thousandths of a byte: write {number}Mi or {number}M"));
+        }
+        self.0 = bytes;
         Ok(())
     }
 
@@ -323,9 +326,21 @@ mod tests {
             size.set(text).unwrap();
             assert_eq!(size.0, bytes);
         }
-        for invalid in ["", "-1", "1.5GiB", "64MB", "99999999999TiB"] {
+        for invalid in ["", "-1", "64MB", "64B", "1 000", "99999999999TiB"] {
             assert!(ByteSize(0).set(invalid).is_err(), "{invalid}");
         }
+    }
+
+    #[test]
+    fn a_size_is_any_quantity_but_a_mistaken_milli() {
+        let read = |text| {
+            let mut size = ByteSize(7);
+            size.set(text).map(|()| size.0)
+        };
+        for text in ["1.5GiB", "1.5Gi", "1536 MiB", "1.610612736G", "1.610612736e+09", "1610612736000m"] {
+            assert_eq!(read(text), Ok(3 << 29), "{text}");
+        }
+        assert_eq!(read("512m").unwrap_err(), "\"512m\" means thousandths of a byte: write 512Mi or 512M");
     }
 
     #[test]
