@@ -6,6 +6,8 @@
 
 use serde_json::{Map, Value, json};
 
+use metrolith_config::quantity::Quantity;
+
 pub(super) type Fields = Map<String, Value>;
 
 /// Returns a key of a Secret or ConfigMap in the object's namespace, or `None` if there is none. It takes the plural of
@@ -76,7 +78,10 @@ fn translate_value(field: &str, value: Value, lookup: Lookup<'_>) -> Result<Valu
             text.to_lowercase().replace("allowutf8", "allow-utf-8").into()
         }
         // Kubernetes writes the quantity 1.1 as 1100m.
-        ("nativeHistogramMinBucketFactor", Value::String(text)) => text.replace('m', "e-3").into(),
+        ("nativeHistogramMinBucketFactor", Value::String(text)) => Quantity::parse(&text)
+            .ok_or_else(|| format!("expected a quantity such as 1.1, got {text:?}"))?
+            .to_f64()
+            .into(),
         ("basicAuth" | "authorization", value) if value == json!({}) => Value::Null,
         (_, Value::Object(fields)) => translate(fields, lookup)?.into(),
         (_, Value::Array(items)) => {
