@@ -71,6 +71,10 @@ section! {
         /// their cluster; an existing member resumes. The list may include the node itself, so all nodes can share one
         /// list: the first node listed then bootstraps the cluster once all the others report that they belong to none.
         join: String = String::new();
+        /// Whether a node that its cluster has removed joins as a new node when it starts on its old data directory.
+        /// Otherwise it exits. The Helm chart and the manifests turn this on, because a pod that is added again gets its
+        /// old volume.
+        rejoin_after_removal: bool = false;
         /// File with a secret of at least 32 characters that all nodes share, relative to the configuration file. With
         /// it, nodes authenticate each other and encrypt their traffic. A cluster with logins needs it, or `grpc_tls`.
         cluster_secret_file: String = String::new();
