@@ -42,6 +42,7 @@ mod quiesce;
 mod read_only;
 mod reconciler;
 mod reloads;
+mod removal;
 pub(crate) mod repair;
 mod replacement;
 mod replicas;
@@ -172,7 +173,7 @@ async fn serve(config: LiveConfig, metrics: telemetry::RootRegistry, import: Opt
             Ok(()) => Err(anyhow!("BUG: a background task ended; acknowledged writes are on disk")),
             Err(e) => Err(anyhow!("a background task failed: {e}; acknowledged writes are on disk")),
         },
-        () = stateless::wait_for_removal(node.meta.clone()), if node.stateless_id.is_some() => {
+        () = removal::until_unlisted(&node.meta), if node.stateless_id.is_some() => {
             Err(anyhow!("the cluster has removed this stateless node: restart it to join again"))
         }
         reason = host.fatal() => Err(anyhow!("{reason}; acknowledged writes are on disk, restart the node")),
@@ -368,6 +369,7 @@ impl RunningNode {
         // Without a handler, SIGHUP ends the process. A SIGHUP during start-up triggers a reload afterwards.
         let reloads = reloads::Reloads::listen(config.file()).context("install the SIGHUP handler")?;
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
+        removal::set_aside(&config)?;
         let is_new = !config.data_dir.join(startup::RAFT_DIR).exists();
         let (web, tls) = open_access(&config, &clock, &mut root).await?;
         let (startup_router, stop_http, http, address) = listen(&config, web.clone()).await?;

@@ -7,7 +7,7 @@
 //! - A node whose release is older than the cluster's protocol level exits.
 //! - A node whose new name is taken keeps running under its old name.
 //!
-//! *Not here:* joining (`joining`), applying an announcement (`meta::state`).
+//! *Not here:* joining (`joining`), what follows a removal (`removal`), applying an announcement (`meta::state`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,12 @@ use tokio::sync::SetOnce;
 
 use super::bootstrap::JoinList;
 use super::identity::NodeIdentity;
+use super::removal::{self, REJOIN_HINT};
 use super::{joining, old_cluster, startup};
 use metrolith_catalog::meta::capacity::with_head_bytes;
 use metrolith_catalog::meta::credentials::with_credentials;
 use metrolith_catalog::meta::roles::with_roles;
-use metrolith_catalog::meta::{self, Command, JoinDetails, MetaReply, State, admission, protocol};
+use metrolith_catalog::meta::{self, Command, JoinDetails, MetaReply, NodeStatus, Refusal, State, admission, protocol};
 use metrolith_config::LiveConfig;
 use metrolith_formats::proto::v1::JoinRequest;
 
@@ -33,9 +34,6 @@ const REJECTION_BACKOFF: Duration = Duration::from_secs(60);
 /// learn this node's new address.
 const META_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Advice for the operator of a node that is not a member of the cluster.
-pub(super) const REJOIN_HINT: &str = "To join as a new node, start with an empty data directory";
-
 pub(super) struct Announcer {
     /// Provides the node's name, zone and `join` addresses.
     pub config: LiveConfig,
@@ -45,6 +43,8 @@ pub(super) struct Announcer {
     pub me: NodeIdentity,
     /// Set to the reason once the node must exit.
     pub rejection_reason: Arc<SetOnce<String>>,
+    /// Set once the cluster has removed the running node.
+    pub removed: Arc<SetOnce<()>>,
 }
 
 impl Announcer {
@@ -73,10 +73,15 @@ impl Announcer {
                 return reason;
             }
             if has_announced && self.is_up_to_date(&state) {
-                if views.changed().await.is_none() {
-                    return std::future::pending().await;
+                let status = state.nodes.get(&self.me.node()).map(|node| node.status);
+                tokio::select! {
+                    changed = views.changed() => match changed {
+                        Some(_) => continue,
+                        None => return std::future::pending().await,
+                    },
+                    // A change of voters can look the same, so the announcement decides.
+                    () = removal::until_unlisted(&self.meta), if status == Some(NodeStatus::Draining) => {}
                 }
-                continue;
             }
             match self.announce(&state).await {
                 Ok(true) => {
@@ -87,14 +92,27 @@ impl Announcer {
                     }
                 }
                 Ok(false) => {}
-                // The node was removed while running. It must not exit, because groups may still need its vote.
-                Err(reason) if has_announced => {
-                    tracing::info!(reason, "the cluster has removed this node: it can be stopped");
-                    return std::future::pending().await;
-                }
-                Err(reason) => return format!("the cluster does not take this node back: {reason}. {REJOIN_HINT}"),
+                Err(reason) => return self.handle_rejection(reason, has_announced).await,
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the reason why a starting node must exit. A running one must not, because groups may still need its vote.
+    async fn handle_rejection(&self, reason: String, is_running: bool) -> String {
+        let is_removed = reason == Refusal::UnknownNode(self.me.node()).to_string();
+        if is_removed {
+            removal::record(&self.config.data_dir).await;
+        }
+        if is_running {
+            tracing::info!(reason, "the cluster has removed this node: it can be stopped");
+            // Nothing else sets the cell.
+            let _ = self.removed.set(());
+            return std::future::pending().await;
+        }
+        match is_removed {
+            true => removal::explain(&self.config, self.me.node()),
+            false => format!("the cluster does not take this node back: {reason}. {REJOIN_HINT}"),
         }
     }
 
@@ -237,7 +255,14 @@ mod tests {
         let clock = Arc::new(SystemClock::new());
         let meta = meta::Client { group, views: views.clone(), peers: Peers::default(), clock };
         let (config, rejection) = (LiveConfig::default(), Arc::new(SetOnce::new()));
-        let announcer = Announcer { config, address: String::new(), meta, me, rejection_reason: rejection.clone() };
+        let announcer = Announcer {
+            config,
+            address: String::new(),
+            meta,
+            me,
+            rejection_reason: rejection.clone(),
+            removed: Arc::default(),
+        };
         let running = tokio::time::timeout(Duration::from_secs(60), announcer.run());
         let error = startup::unless_failed(&host, &rejection, running).await.unwrap_err().to_string();
         assert!(error.ends_with(&format!("the cluster has reached {level}: upgrade this node")), "{error}");

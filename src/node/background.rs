@@ -183,18 +183,6 @@ async fn is_isolated(me: NodeId, meta: &meta::Client) -> bool {
     !answers.any(std::future::ready).await
 }
 
-/// Reports the node as not ready once it is removed from the cluster, because it no longer receives updates.
-pub(super) async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc<Readiness>) {
-    loop {
-        if !views.current().has_node(me) {
-            ready.set_stopping();
-        }
-        if views.changed().await.is_none() {
-            return std::future::pending().await;
-        }
-    }
-}
-
 /// Maximum delay before the first sweep, so that a node that restarts more often than `store.gc_interval` still sweeps.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
 

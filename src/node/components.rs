@@ -77,6 +77,8 @@ pub(crate) struct Components {
     pub host: Host,
     pub bucket: Bucket,
     pub me: NodeIdentity,
+    /// Set once the cluster has removed this node.
+    pub removed: Arc<SetOnce<()>>,
     /// The roles behind the gRPC server, which starts before them. `start_roles` sets this.
     pub roles: Arc<OnceLock<grpc::Roles>>,
     pub tables: Arc<Tables>,
@@ -150,6 +152,7 @@ impl Components {
             host,
             bucket,
             me,
+            removed: Arc::default(),
             roles,
             tables,
             meta,
@@ -218,17 +221,25 @@ impl Components {
         background.spawn_boxed(startup::sync_addresses(peers, meta.views.clone(), me.node()));
         let rejection = Arc::clone(&rejection_reason);
         amnesia::watch_replicas(&host, &config.data_dir, &rejection, background);
-        let announcer =
-            Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), rejection_reason };
+        let announcer = Announcer {
+            config: config.clone(),
+            address,
+            meta: meta.clone(),
+            me: me.clone(),
+            rejection_reason,
+            removed: Arc::default(),
+        };
+        let removed = Arc::clone(&announcer.removed);
         // Announce before waiting for meta: a node whose address has changed receives nothing until it does.
         background.spawn_boxed(announcer.run());
-        startup::unless_failed(&host, &rejection, startup::wait_until_member(&meta, &me, router)).await??;
+        startup::unless_failed(&host, &rejection, startup::wait_until_member(&config, &meta, &me, router)).await??;
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
         let bucket = if config.read_only { bucket } else { bucket.fenced(&me.cluster) };
         meta::tenant_limits::publish(&meta.views, &config);
         background.spawn_boxed(meta::tenant_limits::follow(meta.views.clone(), config.clone()));
         Ok(Self {
             scratch: startup::open_scratch(&config)?,
+            removed,
             ..Self::new(config, me, service, bucket, metrics, background)
         })
     }
@@ -286,7 +297,12 @@ impl Components {
     /// Reports the node as ready until it is removed. A replacement node first waits for lost replicas to be rebuilt.
     pub(crate) fn report_readiness(&self, ready: &Arc<Readiness>, is_new: bool, background: &mut JoinSet<()>) {
         let (me, meta) = (self.me.node(), self.meta.clone());
-        background.spawn_boxed(background::watch_removal(me, meta.views.clone(), Arc::clone(ready)));
+        background.spawn_boxed(super::removal::end_readiness(
+            me,
+            meta.views.clone(),
+            Arc::clone(&self.removed),
+            Arc::clone(ready),
+        ));
         background.spawn_boxed(background::watch_isolation(me, meta.clone(), Arc::clone(ready)));
         let replacement = ReplacementNode { me, host: self.host.clone(), meta };
         if replacement.is_replacement() {

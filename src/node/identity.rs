@@ -37,11 +37,21 @@ pub(crate) struct NodeIdentity {
     /// Whether the node joined without the role `ingest`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stateless: bool,
+    /// Whether the node has learned that the cluster has removed it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_removed: bool,
 }
 
 impl NodeIdentity {
     pub(crate) fn new(cluster: String, node: NodeId, meta_replica: ReplicaId, bucket: String) -> Self {
-        Self { cluster, node: node.0, meta_replica: meta_replica.to_string(), bucket, is_stateless: false }
+        Self {
+            cluster,
+            node: node.0,
+            meta_replica: meta_replica.to_string(),
+            bucket,
+            is_stateless: false,
+            is_removed: false,
+        }
     }
 
     /// The roles in effect. A node that joined with `ingest` keeps it, because groups may rely on its log.

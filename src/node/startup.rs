@@ -30,10 +30,9 @@ use tokio::sync::SetOnce;
 use tokio::time::Instant;
 use tonic::transport::server::{Router, TcpIncoming};
 
-use super::announce::REJOIN_HINT;
 use super::bootstrap::{self, JoinList};
 use super::identity::NodeIdentity;
-use super::{PermanentFailure, amnesia, bucket, joining, old_cluster, trust};
+use super::{PermanentFailure, amnesia, bucket, joining, old_cluster, removal, trust};
 use metrolith_api::http::StartupRouter;
 use metrolith_catalog::meta::amendment::Amendment;
 use metrolith_catalog::meta::capacity::with_head_bytes;
@@ -327,6 +326,7 @@ pub(super) fn set_peer_identity(peers: &Peers, me: &NodeIdentity) {
 
 /// Waits until this node appears in its local view of meta, at a protocol level at which its roles can run.
 pub(super) async fn wait_until_member(
+    config: &Config,
     meta: &meta::Client,
     me: &NodeIdentity,
     router: &StartupRouter,
@@ -345,9 +345,8 @@ pub(super) async fn wait_until_member(
         router.set_progress(awaited.clone());
         // Ids are sequential and a node is listed as soon as it has one, so this node was removed.
         if !is_member && state.next_node > me.node().0 {
-            let reason =
-                format!("the cluster does not take this node back: node {} was removed. {REJOIN_HINT}", me.node());
-            return Err(PermanentFailure(reason).into());
+            removal::record(&config.data_dir).await;
+            return Err(PermanentFailure(removal::explain(config, me.node())).into());
         }
         if clock.monotonic().saturating_sub(logged_at) >= WAIT_LOG_INTERVAL {
             logged_at = clock.monotonic();

@@ -15,13 +15,12 @@ use anyhow::Context;
 
 use super::identity::NodeIdentity;
 use super::startup::RAFT_DIR;
-use metrolith_catalog::meta::{self, Command, META, MetaReply, Placement};
+use metrolith_catalog::meta::{self, Command, MetaReply};
 use metrolith_model::NodeId;
 
 /// How long a stateless node may be unreachable, unless `replace_after` is shorter.
 pub(super) const REMOVE_AFTER: Duration = Duration::from_secs(60);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
-const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Discards the identity and the log that a stateless node has left. Its cache stays.
 pub(super) fn discard_membership(data_dir: &Path) -> anyhow::Result<()> {
@@ -42,18 +41,6 @@ pub(super) async fn remove(meta: &meta::Client, node: NodeId) {
     match tokio::time::timeout(limit, meta.propose(Command::RemoveNode { node, force: false })).await {
         Ok(Ok(MetaReply::Done)) => tracing::info!(%node, "removed a stateless node from the cluster"),
         outcome => tracing::warn!(%node, ?outcome, "cannot remove a stateless node from the cluster yet"),
-    }
-}
-
-/// Resolves once the cluster has removed this node. It asks meta's leader, because a removed node gets no more entries.
-pub(super) async fn wait_for_removal(meta: meta::Client) {
-    loop {
-        tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL).await;
-        let voters = meta.views.current().groups.get(&META).map(Placement::voting_nodes).unwrap_or_default();
-        let members = meta.fetch_members(META, voters).await;
-        if members.is_some_and(|members| !members.learners.contains_key(&meta.group.replica())) {
-            return;
-        }
     }
 }
 

@@ -82,6 +82,10 @@ async fn a_removed_or_foreign_node_exits_with_the_reason() {
     .await;
     let message = cluster.setup(2).start_expecting_failure().await;
     assert!(message.contains("does not take this node back") && message.contains("empty data directory"), "{message}");
+    cluster.set(2, "rejoin-after-removal", "true");
+    cluster.restart(2).await;
+    cluster.wait_until_converged().await;
+    assert_eq!(cluster.status().await.unwrap()["nodes"][2]["id"], 4, "it joins as a new node");
 
     let standalone = dir.path().join("alone");
     std::fs::create_dir(&standalone).unwrap();
