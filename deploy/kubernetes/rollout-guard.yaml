@@ -1,6 +1,8 @@
 # Makes a rollout wait while a pod is down. The controller of StatefulSets asks no disruption budget, and with
 # `podManagementPolicy: Parallel` it does not look at the pods that it has yet to replace.
 #
+# The API server's defaults are written out, or Argo CD and Flux would report them as drift.
+#
 # The API server evaluates this policy once for each pod of the set, as `params`.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -9,7 +11,10 @@ metadata:
 spec:
   paramKind: {apiVersion: v1, kind: Pod}
   matchConstraints:
-    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods]}]
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods], scope: "*"}]
   matchConditions:
     - name: asked-by-the-controller
       expression: >-
@@ -42,6 +47,8 @@ spec:
       matchExpressions: [{key: statefulset.kubernetes.io/pod-name, operator: Exists}]
     parameterNotFoundAction: Allow
   matchResources:
+    matchPolicy: Equivalent
+    namespaceSelector: {}
     objectSelector:
       matchLabels: {app.kubernetes.io/name: metrolith}
 ---
@@ -54,7 +61,10 @@ metadata:
 spec:
   paramKind: {apiVersion: apps/v1, kind: StatefulSet}
   matchConstraints:
-    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods]}]
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods], scope: "*"}]
   matchConditions:
     - name: wanted-by-the-set
       expression: >-
@@ -91,5 +101,63 @@ spec:
   validationActions: [Deny]
   paramRef: {name: metrolith, parameterNotFoundAction: Allow}
   matchResources:
+    matchPolicy: Equivalent
+    namespaceSelector: {}
     objectSelector:
       matchLabels: {app.kubernetes.io/name: metrolith}
+---
+# Refuses fewer replicas while a pod that would go is ready. A node stops being ready when it is removed from its cluster.
+# No replicas at all stop the whole cluster, which loses nothing.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: metrolith-replicas
+spec:
+  paramKind: {apiVersion: v1, kind: Pod}
+  matchConstraints:
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
+    resourceRules:
+      # By name, because the object of `kubectl scale` has no labels.
+      - apiGroups: [apps]
+        apiVersions: [v1]
+        operations: [CREATE, UPDATE]
+        resources: [statefulsets, statefulsets/scale]
+        resourceNames: [metrolith]
+        scope: "*"
+  matchConditions:
+    - name: fewer-but-some
+      expression: >-
+        object.spec.?replicas.orValue(0) > 0 &&
+        (oldObject == null || object.spec.replicas < oldObject.spec.?replicas.orValue(0))
+    - name: goes
+      expression: int(params.metadata.name.substring(size(object.metadata.name) + 1)) >= object.spec.?replicas.orValue(0)
+    - name: not-exempt
+      expression: params.metadata.?annotations[?'metrolith/unguarded'].orValue('') != 'true'
+  validations:
+    - expression: >-
+        has(params.metadata.deletionTimestamp) ||
+        !params.status.?conditions.orValue([]).exists(c, c.type == 'Ready' && c.status == 'True')
+      messageExpression: >-
+        params.metadata.name + ' is still a node of the cluster, so fewer replicas could cost the majority. ' +
+        'For each pod that goes, run `metrolith cluster drain POD --wait` and `metrolith cluster remove POD`, ' +
+        'and wait until it is not ready (deploy/README.md#remove-nodes)'
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: metrolith-replicas
+spec:
+  policyName: metrolith-replicas
+  validationActions: [Deny]
+  paramRef:
+    selector:
+      matchLabels: {app.kubernetes.io/name: metrolith}
+      matchExpressions: [{key: statefulset.kubernetes.io/pod-name, operator: Exists}]
+    parameterNotFoundAction: Allow
+  matchResources:
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}

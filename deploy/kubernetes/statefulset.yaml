@@ -56,11 +56,13 @@ spec:
           env:
             - name: POD_NAME
               valueFrom:
-                fieldRef: {fieldPath: metadata.name}
+                fieldRef: {apiVersion: v1, fieldPath: metadata.name}
             # Kubernetes 1.35+ copies this label from the machine. Without it, replicas are only spread over nodes.
             - name: ZONE
               valueFrom:
-                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+                fieldRef: {apiVersion: v1, fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            # A pod that is added again gets the volume of the node that was removed.
+            - {name: METROLITH_REJOIN_AFTER_REMOVAL, value: "true"}
             # A variable, because 0.3.0 refuses the setting in a file.
             - {name: METROLITH_CLUSTER_SECRET_FILE, value: /etc/metrolith-cluster/token}
           envFrom:
@@ -109,11 +111,16 @@ spec:
           secret: {secretName: metrolith-cluster-secret, items: [{key: token, path: token}]}
         # - {name: tls, secret: {secretName: metrolith-tls}}
         # - {name: alertmanager, secret: {secretName: metrolith-alertmanager}}
+  # The API server's defaults are written out, or Argo CD and Flux would report them as drift.
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
         labels: {app.kubernetes.io/name: metrolith}
       spec:
         accessModes: [ReadWriteOnce]
+        volumeMode: Filesystem
         resources:
           requests: {storage: 50Gi}
+      status: {phase: Pending}

@@ -1,5 +1,6 @@
-"""Stands in for the kubelets and the service of one namespace: runs a real node on loopback for each pod."""
+"""Stands in for the kubelets, the volumes and the service of one namespace: runs a real node on loopback for each pod."""
 
+import base64
 import json
 import os
 import shutil
@@ -16,47 +17,73 @@ from machine import ROOT, free_port, request
 from page import Failure
 
 BINARY = Path(os.environ.get("METROLITH_BIN", ROOT / "target/debug/metrolith")).resolve()
-NAMES = [f"metrolith-{number}" for number in range(3)]
-MOUNT = "/etc/metrolith"
+NAMES = [f"metrolith-{number}" for number in range(5)]
+MOUNTS = "/etc/metrolith"
 SERIES = 50
+
+
+class Volume:
+    """A mounted ConfigMap or Secret."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.files: dict[str, str] = {}
+        directory.mkdir(parents=True)
+
+    def update(self, files: dict[str, str]) -> None:
+        """Replaces all files at once, through the link `..data`, as a kubelet does."""
+        if files == self.files:
+            return
+        version = self.directory / f"..{time.time_ns()}"
+        version.mkdir()
+        for name, text in files.items():
+            (version / name).write_text(text)
+        (self.directory / "..data_tmp").symlink_to(version.name)
+        (self.directory / "..data_tmp").replace(self.directory / "..data")
+        for name in files.keys() - self.files.keys():
+            (self.directory / name).symlink_to(f"..data/{name}")
+        for name in self.files.keys() - files.keys():
+            (self.directory / name).unlink()
+        for old in set(self.directory.glob("..[0-9]*")) - {version}:
+            shutil.rmtree(old)
+        self.files = files
 
 
 class Pod:
     """What a name keeps from one pod to the next, and the process of the current one."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.volume = directory, directory / "config"
+        self.directory = directory
         self.http, self.grpc = free_port(), free_port()
         self.process: subprocess.Popen[bytes] | None = None
-        self.files: dict[str, str] = {}
+        self.volumes: dict[str, Volume] = {}
         self.uid, self.is_served = "", False
         self.stop_at: float | None = None
-        self.volume.mkdir(parents=True)
+        self.was_ready_at = 0.0
+        directory.mkdir(parents=True)
 
-    def mount(self, files: dict[str, str]) -> None:
-        """Replaces all files at once, through the link `..data`, as a kubelet does."""
-        if files == self.files:
-            return
-        version = self.volume / f"..{time.time_ns()}"
-        version.mkdir()
-        for name, text in files.items():
-            (version / name).write_text(text.replace(MOUNT, str(self.volume)))
-        (self.volume / "..data_tmp").symlink_to(version.name)
-        (self.volume / "..data_tmp").replace(self.volume / "..data")
-        for name in files.keys() - self.files.keys():
-            (self.volume / name).symlink_to(f"..data/{name}")
-        for name in self.files.keys() - files.keys():
-            (self.volume / name).unlink()
-        for old in set(self.volume.glob("..[0-9]*")) - {version}:
-            shutil.rmtree(old)
-        self.files = files
+    def localise(self, text: str) -> str:
+        return text.replace(MOUNTS, f"{self.directory}{MOUNTS}")
 
-    def start(self, join: str) -> None:
-        own = f"""--config={self.volume}/metrolith.yaml --node-name={self.directory.name} --join={join} --shards=3
-            --data-dir={self.directory}/data --bucket={self.directory.parent}/bucket --http=127.0.0.1:{self.http}
+    def mount(self, path: str, files: dict[str, str]) -> None:
+        if path not in self.volumes:
+            self.volumes[path] = Volume(Path(self.localise(path)))
+        self.volumes[path].update({name: self.localise(text) for name, text in files.items()})
+
+    def start(self, container: Any, disk: str) -> None:
+        own = f"""--config={self.localise(MOUNTS)}/metrolith.yaml --node-name={self.directory.name} --shards=3
+            --data-dir={self.directory}/{disk} --bucket={self.directory.parent}/bucket --http=127.0.0.1:{self.http}
             --grpc=127.0.0.1:{self.grpc} --grpc-advertise=127.0.0.1:{self.grpc}"""
+        variables = {each["name"]: self.localise(each["value"]) for each in container["env"] if "value" in each}
         with (self.directory / "log").open("ab") as log:
-            self.process = subprocess.Popen([BINARY, "serve", *own.split()], stdout=log, stderr=log, env={})
+            self.process = subprocess.Popen([BINARY, "serve", *own.split()], stdout=log, stderr=log, env=variables)
+
+    def probe(self, settings: Any) -> None:
+        """A running pod stays in the service until its probe has failed often enough."""
+        if request(self.http, "GET", "/-/ready") is not None:
+            self.is_served, self.was_ready_at = True, time.monotonic()
+        elif time.monotonic() > self.was_ready_at + settings["periodSeconds"] * settings["failureThreshold"]:
+            self.is_served = False
 
     def kill(self) -> None:
         if self.process:
@@ -108,8 +135,27 @@ class Pods:
 
     def sync(self) -> None:
         with self.lock:
+            for claim in self.cluster.api(f"{self.core}/persistentvolumeclaims")["items"]:
+                self.sync_claim(claim["metadata"], claim["spec"], claim["status"])
             for found in self.cluster.api(f"{self.core}/pods")["items"]:
                 self.sync_pod(found["metadata"], found["spec"], found["status"])
+
+    def sync_claim(self, metadata: Any, spec: Any, status: Any) -> None:
+        if status.get("capacity") != spec["resources"]["requests"]:
+            bound = {"status": {"phase": "Bound", "capacity": spec["resources"]["requests"]}}
+            self.cluster.api(f"{self.core}/persistentvolumeclaims/{metadata['name']}/status", bound, "PATCH")
+
+    def files_of(self, volume: Any) -> dict[str, str]:
+        if "secret" in volume:
+            secret = self.cluster.api(f"{self.core}/secrets/{volume['secret']['secretName']}")
+            if "data" not in secret:
+                raise Failure("the Secret is still empty")
+            return {name: base64.b64decode(data).decode() for name, data in secret["data"].items()}
+        files: dict[str, str] = self.cluster.api(f"{self.core}/configmaps/{volume['configMap']['name']}")["data"]
+        for name, pod in self.pods.items():
+            address = f"{name}.metrolith-peers:9095"
+            files = {file: text.replace(address, f"127.0.0.1:{pod.grpc}") for file, text in files.items()}
+        return files
 
     def sync_pod(self, metadata: Any, spec: Any, status: Any) -> None:
         name, uid, api = metadata["name"], metadata["uid"], self.cluster.api
@@ -123,12 +169,15 @@ class Pods:
             if pod.has_stopped():
                 api(path, {"gracePeriodSeconds": 0, "preconditions": {"uid": uid}}, "DELETE")
             return
-        source = next(volume["configMap"]["name"] for volume in spec["volumes"] if volume["name"] == "config")
-        pod.mount(api(f"{self.core}/configmaps/{source}")["data"])
+        container, volumes = spec["containers"][0], {volume["name"]: volume for volume in spec["volumes"]}
+        for mount in container["volumeMounts"]:
+            if mount["mountPath"].startswith(MOUNTS):
+                pod.mount(mount["mountPath"], self.files_of(volumes[mount["name"]]))
         pod.uid = uid
         if not pod.process and uid not in self.broken:
-            pod.start(",".join(f"127.0.0.1:{each.grpc}" for each in self.pods.values()))
-        pod.is_served = request(pod.http, "GET", "/-/ready") is not None
+            claim = api(f"{self.core}/persistentvolumeclaims/{volumes['data']['persistentVolumeClaim']['claimName']}")
+            pod.start(container, disk=claim["metadata"]["uid"])
+        pod.probe(container["readinessProbe"])
         if name in self.unreported:
             return
         if [str(pod.is_served)] != [one["status"] for one in status.get("conditions", []) if one["type"] == "Ready"]:
@@ -163,7 +212,7 @@ class Pods:
                 raise Failure(f"no write succeeds without {name}")
 
     def answers(self, path: str) -> list[str]:
-        return [request(pod.http, "GET", path) or "" for pod in self.pods.values()]
+        return [request(pod.http, "GET", path) or "" for pod in self.pods.values() if pod.uid]
 
     def stored(self) -> int:
         """The number of requests whose samples a query finds."""

@@ -12,6 +12,7 @@ settings:
   - otlp
   - overrides
   - query.slow_log_threshold
+  - remote_read
   - remote_write
   - rule_files
   - rule_query_offset

@@ -5,12 +5,13 @@ image:
   pullPolicy: ""
 imagePullSecrets: []
 
-# Number of nodes. Before lowering it, run `metrolith cluster drain` and `remove` for the nodes that will go.
+# Number of nodes. A lower one is refused until the nodes that go are removed (deploy/README.md#remove-nodes).
 replicas: 3
 
 # How the pods restart after a change (deploy/README.md#rollouts).
 rollout:
-  # Creates admission policies that make a rollout wait while a pod is down. That takes rights on the whole cluster.
+  # Creates admission policies that make a rollout wait while a pod is down, and refuse to scale a node away. That takes
+  # rights on the whole cluster.
   guard: true
   # Restarts no pod. Each gets the change when you delete it.
   manual: false
@@ -42,11 +43,19 @@ config:
     format: json
 
 # Secret whose key `token` has the nodes' shared secret (deploy/README.md#the-cluster-secret). Empty means that the
-# chart creates one, unless the nodes use TLS.
+# chart creates one, unless `tlsSecret` is set.
 clusterSecret: ""
 
-# Secret with tls.crt, tls.key and ca.crt for TLS between nodes, as issued by cert-manager for `tlsServerName`. Pods
-# with and without TLS cannot communicate, so scale a running cluster to 0 replicas before switching.
+# Has cert-manager issue and renew a certificate for TLS between nodes (deploy/README.md#certificates).
+certificate:
+  enabled: false
+  # Such as {kind: ClusterIssuer, name: internal}. It must supply ca.crt, and whoever gets a certificate for
+  # `tlsServerName` from it counts as a node. Empty creates a CA for this release.
+  issuerRef: {}
+  # Names beside `tlsServerName` and those of the services.
+  dnsNames: []
+# Or an existing Secret with tls.crt, tls.key and ca.crt for `tlsServerName`. To switch it on or off in a running
+# cluster, first set `clusterSecret`.
 tlsSecret: ""
 tlsServerName: metrolith.internal
 
@@ -86,11 +95,12 @@ web:
   # Set this if web.yml turns on TLS, so that the probes use HTTPS. It needs `secret`, or your own
   # `config.web_config_file`.
   https: false
-  # Without logins, the chart refuses an ingress, a NodePort and a LoadBalancer. Set this if a gateway in front of
-  # them authenticates every request.
+  # Without logins, the chart refuses an ingress, an HTTPRoute, a NodePort and a LoadBalancer. Set this if a gateway in
+  # front of them authenticates every request.
   gatewayAuthenticates: false
 
 storage:
+  # Of each node's volume. A change is refused with the steps (deploy/README.md#enlarge-the-volumes).
   size: 50Gi
   # Empty selects the default storage class.
   className: ""
@@ -148,6 +158,16 @@ ingress:
   # [{hosts: [metrics.example.org], secretName: metrics-tls}]
   tls: []
 
+# The same for the Gateway API.
+httpRoute:
+  enabled: false
+  annotations: {}
+  # [{name: public, namespace: gateways, sectionName: https}]
+  parentRefs: []
+  hostnames: []
+  # Such as {request: 5m}, if the gateway ends requests sooner than `config.query.timeout` does.
+  timeouts: {}
+
 # Lets the Prometheus Operator scrape all nodes as the job `metrolith`.
 serviceMonitor:
   enabled: false
@@ -155,6 +175,9 @@ serviceMonitor:
   labels: {}
   # Further fields of the endpoint: interval, authorization, tlsConfig, relabelings, …
   endpoint: {}
+
+# Further objects of the release. A map is applied as it is. A text is a template, as in `name: {{ .Release.Name }}-web`.
+extraObjects: []
 
 # The rest applies to all pods, queriers included, and is written as in a Pod.
 podAnnotations: {}

@@ -45,6 +45,18 @@ ingress:
   annotations: {cert-manager.io/cluster-issuer: public}
   hosts: [metrics.test, "*.metrics.test"]
   tls: [{hosts: [metrics.test], secretName: public}]
+httpRoute:
+  enabled: true
+  annotations: {external-dns.alpha.kubernetes.io/ttl: "60"}
+  parentRefs: [{name: public, namespace: gateways}]
+  hostnames: [metrics.test]
+  timeouts: {request: 5m}
+extraObjects:
+  - {apiVersion: v1, kind: ConfigMap, metadata: {name: plain}, data: {summary: "{{ $labels.job }} is down"}}
+  - |
+    apiVersion: v1
+    kind: ConfigMap
+    metadata: {name: {{ .Release.Name }}-templated}
 serviceMonitor:
   enabled: true
   labels: {release: monitoring}

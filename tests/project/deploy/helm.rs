@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Output};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::*;
 
@@ -41,15 +41,15 @@ fn the_chart_renders_the_plain_manifests() {
     let kustomization = yaml("kubernetes/kustomization.yaml").remove(0);
     let files = strings(&kustomization, "/resources");
     let manifests: Vec<Value> = files.iter().flat_map(|file| yaml(&format!("kubernetes/{file}"))).collect();
-    assert_eq!(rendered.len(), manifests.len() + 1, "the manifests plus the ConfigMap");
+    assert_eq!(rendered.len(), manifests.len() + 3, "plus the ConfigMap, and the policy on it with its binding");
     for manifest in manifests {
         let (kind, name) = key(&manifest);
         if kind.starts_with("ValidatingAdmissionPolicy") {
             // These belong to no namespace, so the chart names its own in them.
             let mut spec = rendered[&(kind, format!("ops.{name}"))]["spec"].clone();
-            if let Some(resources) = spec.get_mut("matchResources").and_then(Value::as_object_mut) {
-                let namespaces = resources.remove("namespaceSelector").unwrap();
+            if let Some(namespaces) = spec.pointer_mut("/matchResources/namespaceSelector") {
                 assert_eq!(namespaces["matchLabels"]["kubernetes.io/metadata.name"], "ops");
+                *namespaces = json!({});
                 assert_eq!(spec["policyName"], format!("ops.{name}"));
                 spec["policyName"] = name.into();
             }
@@ -92,6 +92,8 @@ fn only_settings_that_cannot_be_reloaded_restart_the_pods() {
         ("replicas=1,queriers.replicas=2", false),
         ("rules.a=y,rules.b=z", false),
         ("config.limits.retention=1d,config.log.level=debug,config.query.slow_log_threshold=1s", false),
+        ("config.remote_read[0].url=http://far/api/v1/read", false),
+        ("storage.size=1.5T,extraObjects[0].kind=A,extraObjects[0].metadata.name=a", false),
         ("config.shards=8", true),
         ("config.log.format=text", true),
         ("config.query.lookback_delta=1m", true),
@@ -102,15 +104,62 @@ fn only_settings_that_cannot_be_reloaded_restart_the_pods() {
 }
 
 #[test]
-fn the_chart_lists_the_settings_that_a_reload_applies() {
+fn the_chart_lists_exactly_the_settings_that_a_reload_applies() {
+    let listed = strings(&yaml("helm/metrolith/reloadable.yaml")[0], "/settings");
     let source = include_str!("../../../src/config/live.rs");
     let (_, rest) = source.split_once("// Only these settings are reloadable.").unwrap();
     let (assignments, _) = rest.split_once("let ").unwrap();
     let words = assignments.split(|c: char| !c.is_alphanumeric() && !"._".contains(c));
     let mut applied: BTreeSet<&str> = words.filter_map(|word| word.strip_prefix("effective.")).collect();
-    assert!(applied.remove("scraping"), "this field holds four settings");
-    applied.extend(["global", "remote_write", "scrape_config_files", "scrape_configs"]);
-    assert_eq!(strings(&yaml("helm/metrolith/reloadable.yaml")[0], "/settings"), Vec::from_iter(applied));
+    assert!(applied.remove("scraping"), "this field holds several sections of the file");
+    let parser = include_str!("../../../src/config/file.rs").lines();
+    let sections = parser.filter_map(|line| line.split_once(" => self.scraping."));
+    applied.extend(sections.map(|(key, _)| key.trim().trim_matches('"')));
+    assert_eq!(listed, Vec::from_iter(applied));
+}
+
+#[test]
+fn a_route_leads_to_the_service_and_has_the_defaults_of_its_kind() {
+    let route = "httpRoute.enabled=true,httpRoute.parentRefs[0].name=public,web.secret=web";
+    let Some(release) = objects(&["--set", route, "--set", "config.external_url=https://a.test/store/"]) else {
+        return;
+    };
+    let expected = json!({
+        "parentRefs": [{"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "public"}],
+        "rules": [{
+            "matches": [{"path": {"type": "PathPrefix", "value": "/store"}}],
+            "backendRefs": [{"group": "", "kind": "Service", "name": "metrolith", "port": PORTS[0], "weight": 1}],
+        }],
+    });
+    assert_eq!(release[&("HTTPRoute".to_owned(), "metrolith".to_owned())]["spec"], expected);
+}
+
+#[test]
+fn the_pods_mount_a_certificate_from_a_ca_of_their_own_or_from_the_named_issuer() {
+    let Some(release) = objects(&["--set", "certificate.enabled=true"]) else { return };
+    let spec = |kind: &str, name: &str| &release[&(kind.to_owned(), name.to_owned())]["spec"];
+    let certificate = spec("Certificate", "metrolith");
+    let volumes = list(spec("StatefulSet", "metrolith"), "/template/spec/volumes");
+    assert_eq!(volumes.last().unwrap()["secret"]["secretName"], certificate["secretName"]);
+    assert!(volumes.iter().any(|volume| volume["name"] == "cluster"), "a rollout to TLS needs the secret");
+    assert!(strings(certificate, "/dnsNames").contains(&config(&release).grpc_tls.server_name));
+    let authority = spec("Certificate", "metrolith-ca");
+    assert_eq!(spec("Issuer", string(certificate, "/issuerRef/name"))["ca"]["secretName"], authority["secretName"]);
+    assert!(spec("Issuer", string(authority, "/issuerRef/name"))["selfSigned"].is_object());
+
+    let named = objects(&["--set", "certificate.enabled=true,certificate.issuerRef.name=own"]).unwrap();
+    let issued = named.values().filter(|object| object["apiVersion"] == "cert-manager.io/v1");
+    let issuers: Vec<&Value> = issued.map(|object| &object["spec"]["issuerRef"]).collect();
+    assert_eq!(issuers, [&json!({"group": "cert-manager.io", "kind": "Issuer", "name": "own"})]);
+}
+
+#[test]
+fn only_an_extra_object_that_is_a_text_is_a_template() {
+    let values = path("../tests/project/deploy/every_option.yaml");
+    let Some(release) = objects(&["-f", values.to_str().unwrap()]) else { return };
+    let map = |name: &str| &release[&("ConfigMap".to_owned(), name.to_owned())];
+    assert_eq!(map("plain")["data"]["summary"], "{{ $labels.job }} is down");
+    assert!(map("metrolith-templated").is_object());
 }
 
 #[test]
@@ -164,7 +213,9 @@ fn https_needs_a_web_configuration() {
 #[test]
 fn nothing_leaves_the_cluster_unless_somebody_authenticates() {
     let chart = path("helm/metrolith");
-    for door in ["ingress.enabled=true,ingress.hosts={a}", "service.type=NodePort", "service.type=LoadBalancer"] {
+    let route = "httpRoute.enabled=true,httpRoute.parentRefs[0].name=a";
+    for door in [route, "ingress.enabled=true,ingress.hosts={a}", "service.type=NodePort", "service.type=LoadBalancer"]
+    {
         let Some(open) = helm(&["template", chart.to_str().unwrap(), "--set", door]) else { return };
         assert!(String::from_utf8_lossy(&open.stderr).contains("web.gatewayAuthenticates=true"), "{door}");
         for guard in ["web.secret=web", "config.web_config_file=/own.yml", "web.gatewayAuthenticates=true"] {

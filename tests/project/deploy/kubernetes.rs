@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
+use metrolith::config::quantity::Quantity;
 use metrolith::config::{ByteSize, Config};
 use serde_json::{Value, json};
 
@@ -118,6 +119,7 @@ fn every_selector_selects_the_pods() {
             "Service" => "/spec/selector",
             "NetworkPolicy" => "/spec/podSelector/matchLabels",
             "ValidatingAdmissionPolicy" | "ServiceAccount" | "Secret" => continue,
+            "ValidatingAdmissionPolicyBinding" if name == "metrolith-replicas" => "/spec/paramRef/selector/matchLabels",
             "ValidatingAdmissionPolicyBinding" => "/spec/matchResources/objectSelector/matchLabels",
             _ => "/spec/selector/matchLabels",
         };
@@ -239,22 +241,10 @@ fn pods_are_unprivileged_and_keep_data_on_their_volume() {
 #[test]
 fn memory_and_disk_cover_the_configured_limits() {
     let stateful_set = stateful_set();
-    let size = |pointer: &str, object: &Value| string(object, pointer).parse::<Quantity>().unwrap().0;
+    let size = |pointer: &str, object: &Value| Quantity::parse(string(object, pointer)).unwrap().to_u64().unwrap();
     let node = pod(&stateful_set, 0, "a");
     let memory = size("/resources/limits/memory", container(&stateful_set));
     assert!(memory >= max_memory_usage(&node) + ByteSize::mib(512).0, "{memory} bytes of memory");
     let disk = size("/spec/resources/requests/storage", &list(&stateful_set, "/spec/volumeClaimTemplates")[0]);
     assert!(disk >= 2 * max_disk_usage(&node), "{disk} bytes of disk");
-}
-
-/// A Kubernetes quantity, in bytes.
-struct Quantity(u64);
-
-impl std::str::FromStr for Quantity {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let number = text.strip_suffix("Gi").ok_or_else(|| format!("{text} is not in Gi"))?;
-        number.parse::<u64>().map(|gib| Self(gib << 30)).map_err(|e| e.to_string())
-    }
 }

@@ -6,3 +6,4 @@ podSecurityContext: {runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
 rollout: {guard: false, manual: true}
 clusterSecret: own
 web: {gatewayAuthenticates: true}
+certificate: {enabled: true, issuerRef: {kind: ClusterIssuer, name: internal}, dnsNames: [metrics.test]}

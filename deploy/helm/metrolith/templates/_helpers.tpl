@@ -20,12 +20,28 @@ matchLabels: {app.kubernetes.io/name: {{ $name }}}
 {{- if or (.Values.serviceAccount).create (.Values.serviceAccount).annotations }}true{{ end -}}
 {{- end }}
 
-{{/* The Secret by which the nodes know each other. Empty if the values give them another way. */}}
+{{/*
+The Secret by which the nodes know each other. Empty if the values give them another way. It stays beside `certificate`,
+so that a rollout can turn that on and off.
+*/}}
 {{- define "metrolith.clusterSecret" -}}
 {{- if .Values.clusterSecret }}{{ .Values.clusterSecret }}
 {{- else if not (or .Values.tlsSecret .Values.config.grpc_tls .Values.config.cluster_secret_file) -}}
 {{ include "metrolith.name" . }}-cluster-secret
 {{- end -}}
+{{- end }}
+
+{{/* The Secret with the certificate between the nodes, if they have one. */}}
+{{- define "metrolith.tlsSecret" -}}
+{{- if not (.Values.certificate).enabled }}{{ .Values.tlsSecret }}
+{{- else if .Values.tlsSecret }}{{ fail "tlsSecret names an existing certificate: remove it, or certificate.enabled" }}
+{{- else }}{{ include "metrolith.name" . }}-tls
+{{- end -}}
+{{- end }}
+
+{{/* The path below which an Ingress or an HTTPRoute leads to the service. */}}
+{{- define "metrolith.path" -}}
+{{- (urlParse (.Values.config.external_url | default "")).path | trimSuffix "/" | default "/" -}}
 {{- end }}
 
 {{/* Not empty if clients must log in. A web.yml that only turns on TLS is noticed where Helm can read it. */}}
@@ -63,7 +79,7 @@ The ConfigMap records the answer, so that removing enable_admin_api from the val
 {{- define "metrolith.config" -}}
 {{- $fixed := dict "data_dir" "/var/lib/metrolith" "bucket" .Values.bucket -}}
 {{- if eq (include "metrolith.adminSource" .) "inherited" }}{{ $_ := set $fixed "enable_admin_api" true }}{{ end -}}
-{{- if .Values.tlsSecret -}}
+{{- if include "metrolith.tlsSecret" . -}}
 {{- $tls := "/etc/metrolith-tls" -}}
 {{- $_ := set $fixed "grpc_tls" (dict "cert_file" (printf "%s/tls.crt" $tls) "key_file" (printf "%s/tls.key" $tls) "ca_file" (printf "%s/ca.crt" $tls) "server_name" .Values.tlsServerName) -}}
 {{- end -}}

@@ -9,6 +9,7 @@
 {{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9009" -}}
 {{- if .Values.web.https }}{{ $_ := set $annotations "prometheus.io/scheme" "https" }}{{ end -}}
 {{- $clusterSecret := include "metrolith.clusterSecret" . -}}
+{{- $tlsSecret := include "metrolith.tlsSecret" . -}}
 {{- $checksum := include "metrolith.checksum" . -}}
 metadata:
   labels: {{- toYaml (merge (dict "app.kubernetes.io/name" $app) (.Values.podLabels | default dict)) | nindent 4 }}
@@ -45,16 +46,20 @@ spec:
       env:
         - name: POD_NAME
           valueFrom:
-            fieldRef: {fieldPath: metadata.name}
+            fieldRef: {apiVersion: v1, fieldPath: metadata.name}
         {{- if $isQuerier }}
         - name: POD_IP
           valueFrom:
-            fieldRef: {fieldPath: status.podIP}
+            fieldRef: {apiVersion: v1, fieldPath: status.podIP}
         {{- end }}
         # Kubernetes 1.35+ copies this label from the machine. Without it, replicas are only spread over nodes.
         - name: ZONE
           valueFrom:
-            fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            fieldRef: {apiVersion: v1, fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+        {{- if not $isQuerier }}
+        # A pod that is added again gets the volume of the node that was removed.
+        - {name: METROLITH_REJOIN_AFTER_REMOVAL, value: "true"}
+        {{- end }}
         {{- if $clusterSecret }}
         # A variable, because 0.3.0 refuses the setting in a file.
         - {name: METROLITH_CLUSTER_SECRET_FILE, value: /etc/metrolith-cluster/token}
@@ -105,7 +110,7 @@ spec:
         {{- if $clusterSecret }}
         - {name: cluster, mountPath: /etc/metrolith-cluster, readOnly: true}
         {{- end }}
-        {{- if .Values.tlsSecret }}
+        {{- if $tlsSecret }}
         - {name: tls, mountPath: /etc/metrolith-tls, readOnly: true}
         {{- end }}
         {{- if .Values.web.secret }}
@@ -131,7 +136,7 @@ spec:
     - name: cluster
       secret: {secretName: {{ quote . }}, items: [{key: token, path: token}]}
     {{- end }}
-    {{- with .Values.tlsSecret }}
+    {{- with $tlsSecret }}
     - {name: tls, secret: {secretName: {{ . }}}}
     {{- end }}
     {{- with .Values.web.secret }}

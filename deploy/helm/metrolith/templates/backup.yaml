@@ -57,17 +57,25 @@ spec:
                 {{- range $backup.extraArgs }}
                 - {{ quote . }}
                 {{- end }}
-              env: {{ toJson (.Values.extraEnv | default list) }}
+              {{- with .Values.extraEnv }}
+              env: {{ toJson . }}
+              {{- end }}
               {{- $sources := .Values.extraEnvFrom | default list }}
               {{- with $backup.secret | default .Values.bucketSecret }}
               {{- $sources = append $sources (dict "secretRef" (dict "name" . "optional" (not $backup.secret))) }}
               {{- end }}
-              envFrom: {{ toJson $sources }}
+              {{- with $sources }}
+              envFrom: {{ toJson . }}
+              {{- end }}
               resources: {{ toJson ($backup.resources | default dict) }}
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
                 capabilities: {drop: [ALL]}
-              volumeMounts: {{ toJson (.Values.extraVolumeMounts | default list) }}
-          volumes: {{ toJson (.Values.extraVolumes | default list) }}
+              {{- with .Values.extraVolumeMounts }}
+              volumeMounts: {{ toJson . }}
+              {{- end }}
+          {{- with .Values.extraVolumes }}
+          volumes: {{ toJson . }}
+          {{- end }}
 {{- end }}

@@ -10,6 +10,7 @@ metadata:
   labels: {app.kubernetes.io/name: {{ $name }}}
   annotations:
     metrolith/admin-api: {{ include "metrolith.adminSource" . }}
+    metrolith/storage-size: {{ include "metrolith.storageSize" . | quote }}
 data:
   # The first node in `join` bootstraps the cluster once the others have contacted it. A single node joins nobody.
   metrolith.yaml: |

@@ -22,7 +22,7 @@ spec:
     - host: {{ quote . }}
       http:
         paths:
-          - path: {{ (urlParse ($.Values.config.external_url | default "")).path | trimSuffix "/" | default "/" | quote }}
+          - path: {{ include "metrolith.path" $ | quote }}
             pathType: Prefix
             backend:
               service: {name: {{ $name }}, port: {name: http}}

@@ -9,6 +9,8 @@ until it restarts (kubernetes/kubernetes#130887). Argo CD applies them before th
 # Makes a rollout wait while a pod is down. The controller of StatefulSets asks no disruption budget, and with
 # `podManagementPolicy: Parallel` it does not look at the pods that it has yet to replace.
 #
+# The API server's defaults are written out, or Argo CD and Flux would report them as drift.
+#
 # The API server evaluates this policy once for each pod of the set, as `params`.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -18,7 +20,10 @@ metadata:
 spec:
   paramKind: {apiVersion: v1, kind: Pod}
   matchConstraints:
-    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods]}]
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods], scope: "*"}]
   matchConditions:
     - name: asked-by-the-controller
       expression: >-
@@ -52,6 +57,7 @@ spec:
       matchExpressions: [{key: statefulset.kubernetes.io/pod-name, operator: Exists}]
     parameterNotFoundAction: Allow
   matchResources:
+    matchPolicy: Equivalent
     namespaceSelector:
       matchLabels: {kubernetes.io/metadata.name: {{ quote .Release.Namespace }}}
     objectSelector:
@@ -67,7 +73,10 @@ metadata:
 spec:
   paramKind: {apiVersion: apps/v1, kind: StatefulSet}
   matchConstraints:
-    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods]}]
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods], scope: "*"}]
   matchConditions:
     - name: wanted-by-the-set
       expression: >-
@@ -105,8 +114,118 @@ spec:
   validationActions: [Deny]
   paramRef: {name: {{ $name }}, parameterNotFoundAction: Allow}
   matchResources:
+    matchPolicy: Equivalent
     namespaceSelector:
       matchLabels: {kubernetes.io/metadata.name: {{ quote .Release.Namespace }}}
     objectSelector:
       matchLabels: {app.kubernetes.io/name: {{ $name }}}
+---
+# Refuses fewer replicas while a pod that would go is ready. A node stops being ready when it is removed from its cluster.
+# No replicas at all stop the whole cluster, which loses nothing.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $guard }}-replicas
+  annotations: {{ toJson $annotations }}
+spec:
+  paramKind: {apiVersion: v1, kind: Pod}
+  matchConstraints:
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
+    resourceRules:
+      # By name, because the object of `kubectl scale` has no labels.
+      - apiGroups: [apps]
+        apiVersions: [v1]
+        operations: [CREATE, UPDATE]
+        resources: [statefulsets, statefulsets/scale]
+        resourceNames: [{{ $name }}]
+        scope: "*"
+  matchConditions:
+    - name: fewer-but-some
+      expression: >-
+        object.spec.?replicas.orValue(0) > 0 &&
+        (oldObject == null || object.spec.replicas < oldObject.spec.?replicas.orValue(0))
+    - name: goes
+      expression: int(params.metadata.name.substring(size(object.metadata.name) + 1)) >= object.spec.?replicas.orValue(0)
+    - name: not-exempt
+      expression: params.metadata.?annotations[?'metrolith/unguarded'].orValue('') != 'true'
+  validations:
+    - expression: >-
+        has(params.metadata.deletionTimestamp) ||
+        !params.status.?conditions.orValue([]).exists(c, c.type == 'Ready' && c.status == 'True')
+      messageExpression: >-
+        params.metadata.name + ' is still a node of the cluster, so fewer replicas could cost the majority. ' +
+        'For each pod that goes, run `metrolith cluster drain POD --wait` and `metrolith cluster remove POD`, ' +
+        'and wait until it is not ready (deploy/README.md#remove-nodes)'
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $guard }}-replicas
+  annotations: {{ toJson $annotations }}
+spec:
+  policyName: {{ $guard }}-replicas
+  validationActions: [Deny]
+  paramRef:
+    selector:
+      matchLabels: {app.kubernetes.io/name: {{ $name }}}
+      matchExpressions: [{key: statefulset.kubernetes.io/pod-name, operator: Exists}]
+    parameterNotFoundAction: Allow
+  matchResources:
+    matchPolicy: Equivalent
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: {{ quote .Release.Namespace }}}
+    objectSelector: {}
+---
+# The API server refuses another size of the volumes without saying what to do, and only after the ConfigMap has changed.
+# This policy refuses the ConfigMap, for tools that apply rendered templates.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $guard }}-volumes
+  annotations: {{ toJson $annotations }}
+spec:
+  paramKind: {apiVersion: apps/v1, kind: StatefulSet}
+  matchConstraints:
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [configmaps]
+        resourceNames: [{{ $name }}]
+        scope: "*"
+  variables:
+    - {name: before, expression: "oldObject.metadata.?annotations[?'metrolith/storage-size'].orValue('')"}
+    - {name: wanted, expression: "object.metadata.?annotations[?'metrolith/storage-size'].orValue('')"}
+    - {name: installed, expression: "dyn(params).spec.volumeClaimTemplates[0].spec.resources.requests.storage"}
+  validations:
+    - expression: >-
+        variables.wanted in ['', variables.before] || has(params.metadata.deletionTimestamp) ||
+        quantity(variables.wanted).compareTo(quantity(variables.installed)) == 0
+      messageExpression: >-
+        'storage.size is ' + variables.wanted + ', but Kubernetes cannot change the ' + string(variables.installed) +
+        ' of a StatefulSet. Enlarge each volume claim, run `kubectl -n ' + object.metadata.namespace +
+        ' delete statefulset ' + params.metadata.name + ' --cascade=orphan`, which stops no pod, and apply again ' +
+        '(deploy/README.md#enlarge-the-volumes)'
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $guard }}-volumes
+  annotations: {{ toJson $annotations }}
+spec:
+  policyName: {{ $guard }}-volumes
+  validationActions: [Deny]
+  paramRef: {name: {{ $name }}, parameterNotFoundAction: Allow}
+  matchResources:
+    matchPolicy: Equivalent
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: {{ quote .Release.Namespace }}}
+    objectSelector: {}
 {{- end }}

@@ -1,3 +1,5 @@
+{{- include "metrolith.refuseShrink" . -}}
+{{- include "metrolith.refuseOtherVolumes" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -20,14 +22,19 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: {{ include "metrolith.name" . }}}
   template: {{- include "metrolith.pod" (list . false) | nindent 4 }}
+  # The API server's defaults are written out, or Argo CD and Flux would report them as drift.
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
         labels: {app.kubernetes.io/name: {{ include "metrolith.name" . }}}
       spec:
         accessModes: [ReadWriteOnce]
+        volumeMode: Filesystem
         {{- with .Values.storage.className }}
         storageClassName: {{ . }}
         {{- end }}
         resources:
-          requests: {storage: {{ .Values.storage.size }}}
+          requests: {storage: {{ include "metrolith.storageSize" . | quote }}}
+      status: {phase: Pending}
