@@ -92,6 +92,16 @@ fn a_class_fills_in_what_a_monitor_leaves_open() {
 }
 
 #[test]
+fn a_bucket_factor_is_any_quantity() {
+    let factor = |text: &str| {
+        let spec = format!("{{nativeHistogramMinBucketFactor: {text}, endpoints: [{{}}]}}");
+        job(Kind::ServiceMonitor, "shop", &spec).map(|job| job.native_histogram_min_bucket_factor)
+    };
+    assert_eq!(["1100m", "1000100u", "'1.5'", "2"].map(factor), [1.1, 1.0001, 1.5, 2.0].map(Ok));
+    assert!(factor("fine").unwrap_err().contains("expected a quantity"));
+}
+
+#[test]
 fn a_kubelet_is_one_target_with_the_labels_that_the_operator_gives_it() {
     let spec = "{jobLabel: k8s-app, namespaceSelector: {any: true}, selector: {matchLabels: {k8s-app: kubelet}},
         endpoints: [{port: https-metrics}]}";
