@@ -82,10 +82,10 @@ scraping:
   # Secrets with credentials of targets. Each is mounted at /etc/metrolith-secrets/NAME.
   secrets: []
 
-# The Prometheus Operator's monitors and rules, without the operator (docs/operator.md). `scraping.rbac` and
-# `scraping.namespaces` apply, and further settings go into `config.operator`.
+# The Prometheus Operator's monitors, rules and AlertmanagerConfigs, without the operator (docs/operator.md).
+# `scraping.rbac` and `scraping.namespaces` apply, and further settings go into `config.operator`.
 operator:
-  # The role then also lets the nodes read Secrets, which monitors name.
+  # The role then also lets the nodes read Secrets, which these objects name.
   enabled: false
 
 web:

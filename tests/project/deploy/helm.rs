@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Output};
 
+use metrolith::config::operator;
 use serde_json::{Value, json};
 
 use super::*;
@@ -392,9 +393,9 @@ fn the_chart_fits_openshift_ipv6_and_a_parent_chart() {
 fn one_value_follows_the_operators_objects() {
     let Some(release) = objects(&["--set", "operator.enabled=true"]) else { return };
     assert_eq!(config(&release).evaluation_interval.as_secs(), 30);
-    assert!(
-        release.iter().any(|((kind, _), role)| kind == "ClusterRole" && role.to_string().contains("servicemonitors"))
-    );
+    let rules = list(&release[&("ClusterRole".to_owned(), "default:metrolith".to_owned())], "/rules");
+    let rule = rules.iter().find(|rule| rule["apiGroups"][0] == "monitoring.coreos.com").unwrap();
+    assert_eq!(strings(rule, "/resources"), operator::KINDS.map(|kind| kind.to_lowercase() + "s"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

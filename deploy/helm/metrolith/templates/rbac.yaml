@@ -22,7 +22,9 @@ rules:
   - {apiGroups: [apps], resources: [replicasets], verbs: [list, watch]}
   - {apiGroups: [batch], resources: [jobs], verbs: [list, watch]}
   {{- if ($.Values.operator).enabled }}
-  - {apiGroups: [monitoring.coreos.com], resources: [servicemonitors, podmonitors, probes, scrapeconfigs, prometheusrules], verbs: [list, watch]}
+  - apiGroups: [monitoring.coreos.com]
+    resources: [servicemonitors, podmonitors, probes, scrapeconfigs, prometheusrules, alertmanagerconfigs]
+    verbs: [list, watch]
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [list, watch]}
   {{- end }}
   {{- if not $namespace }}
