@@ -18,10 +18,11 @@ prometheus --config.file="$stack/prometheus.yml" --storage.tsdb.path="$MANUAL_ST
 alertmanager --config.file="$stack/chart/alertmanager.yaml" --storage.path="$MANUAL_STATE/alertmanager" \
   --web.listen-address=127.0.0.1:9093 --cluster.listen-address= >"$MANUAL_STATE/alertmanager.log" 2>&1 &
 
-jq -n '("Prometheus", "Alertmanager", "ServiceMonitor", "PodMonitor", "PrometheusRule") as $kind
+jq -n '("Prometheus", "Alertmanager", "ServiceMonitor", "PodMonitor", "PrometheusRule", "AlertmanagerConfig") as $kind
+  | (if $kind == "AlertmanagerConfig" then "v1alpha1" else "v1" end) as $version
   | ($kind | ascii_downcase | sub("s$"; "se") + "s") as $plural
   | {apiVersion: "apiextensions.k8s.io/v1", kind: "CustomResourceDefinition", metadata: {name: "\($plural).monitoring.coreos.com"},
-     spec: {group: "monitoring.coreos.com", scope: "Namespaced", names: {$kind, $plural}, versions: [{name: "v1", served: true,
+     spec: {group: "monitoring.coreos.com", scope: "Namespaced", names: {$kind, $plural}, versions: [{name: $version, served: true,
        storage: true, schema: {openAPIV3Schema: {type: "object", "x-kubernetes-preserve-unknown-fields": true}}}]}}' |
   kubectl create --validate=false -f -
 kubectl wait --for=condition=Established crd --all

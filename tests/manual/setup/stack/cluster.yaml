@@ -30,6 +30,10 @@ items:
     kind: PodMonitor
     metadata: {name: web, namespace: shop, labels: {release: kube-prometheus-stack}}
     spec: {selector: {matchLabels: {app: web}}, podMetricsEndpoints: [{port: http}]}
+  - apiVersion: monitoring.coreos.com/v1alpha1
+    kind: AlertmanagerConfig
+    metadata: {name: team, namespace: shop}
+    spec: {route: {receiver: chat}, receivers: [{name: chat}]}
   # The stack ignores these two: one lacks its label, and the operator does not watch the namespace of the other.
   - apiVersion: monitoring.coreos.com/v1
     kind: PrometheusRule
