@@ -3,7 +3,6 @@
 # VictoriaMetrics, Chromium, Helm, the Kubernetes API server, etcd, Consul, cargo-deny, Node.js, jq, DuckDB, mdBook, and
 # a Python environment with DuckDB, deltalake, Polars, a Prometheus API client and the Kubernetes schemas. The web UI's
 # packages go into ui/node_modules. It installs nothing system-wide and starts no services.
-# With the argument `benchmarks`, it adds the newest VictoriaMetrics in target/tools/benchmarks, where no test looks.
 # Safe to rerun: existing tools are kept. Tests use no other copy of these programs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -57,9 +56,13 @@ fetch_prometheus
   ln -s ../../../alertmanager/usr/bin/prometheus-alertmanager "$tools/root/usr/bin/newest-alertmanager"
 }
 
-if [ "${1:-}" = benchmarks ] && [ ! -x "$tools/benchmarks/usr/bin/victoria-metrics" ]; then
-  fetch_from_testing "$tools/benchmarks" victoria-metrics
-fi
+# Debian 12's VictoriaMetrics and vmagent lack zstd.
+[ -x "$tools/root/usr/bin/newest-vmagent" ] || {
+  fetch_from_testing "$tools/victoria-metrics" victoria-metrics
+  for program in victoria-metrics vmagent; do
+    ln -sf "../../../victoria-metrics/usr/bin/$program" "$tools/root/usr/bin/newest-$program"
+  done
+}
 
 # Unpacks Chromium and any missing libraries into their own directory. The launcher is written last, marking success.
 fetch_chromium() {

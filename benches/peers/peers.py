@@ -125,8 +125,8 @@ def others() -> list[Server]:
         kind = next((kind for kind in KINDS if pathlib.Path(path or name).name.startswith(kind)), None)
         if kind is None:
             sys.exit(f"PEERS: {path or name} is none of {', '.join(KINDS)}")
-        # The benchmarks have a newer VictoriaMetrics than the tests.
-        newest = ROOT / "target/tools/benchmarks/usr/bin" / name
+        # Debian testing has a newer VictoriaMetrics than Debian 12.
+        newest = ROOT / "target/tools/victoria-metrics/usr/bin" / name
         servers.append(Server(name, kind, path or (str(newest) if newest.exists() else tool(name))))
     return servers
 

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use crate::decode::{PooledDecoder, WriteProtocol};
+use crate::decode::{Compressed, Compression, PooledDecoder, WriteProtocol};
 use crate::limits::gate::WritePermit;
 use crate::limits::ha::HaRole;
 use crate::limits::own_series::keep_own_series;
@@ -84,7 +84,7 @@ impl Ingest {
     ) -> Result<WriteOutcome, IngestError> {
         self.admit_request(tenant)?;
         let mut write = Write { sender, permit, ..Write::new(self, Origin::RemoteWrite, tenant) };
-        let mut decoder = write.decode_remote_write(protocol, body).await?;
+        let mut decoder = write.decode_remote_write(protocol, Compression::Snappy, body).await?;
         let mut outcome = WriteOutcome { rejected: std::mem::take(&mut decoder.rejected), ..WriteOutcome::default() };
         let bounds = decoder.bounds;
         write.store((&mut decoder.batch, bounds), &mut outcome).await.map(|()| outcome)
@@ -148,17 +148,22 @@ impl<'a> Write<'a> {
     pub async fn decode_remote_write(
         &mut self,
         protocol: WriteProtocol,
+        compression: Compression,
         body: &[u8],
     ) -> Result<PooledDecoder, IngestError> {
         let limits = &self.ingest.decode_limits;
-        // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
-        let decompressed_len = snap::raw::decompress_len(body).unwrap_or(0).min(limits.body_bytes);
-        self.permit.grow(decompressed_len.saturating_mul(2))?;
+        let body = Compressed::new(compression, body, limits.body_bytes)?;
+        // The batch is expected to take as much memory as the decompressed message.
+        let mut batch_bytes = body.expected_len();
+        self.permit.grow(2 * batch_bytes)?;
         self.permit.wait_for_turn(self.ingest.config.write.timeout).await?;
         let mut decoder = self.ingest.decoders.take();
-        decoder.decode(protocol, body, self.tenant, limits)?;
+        decoder.decode_compressed(protocol, &body, self.tenant, limits, |more| {
+            batch_bytes += more;
+            self.permit.grow(2 * more)
+        })?;
         // The batch can be much larger than the message, because of symbol references or many tiny elements.
-        self.permit.grow(decoder.batch_bytes().saturating_sub(decompressed_len))?;
+        self.permit.grow(decoder.batch_bytes().saturating_sub(batch_bytes))?;
         Ok(decoder)
     }
 

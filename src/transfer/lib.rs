@@ -17,7 +17,7 @@ pub mod export;
 pub mod rollups;
 pub mod tsdb;
 
-pub use compression::decompressed;
+pub use compression::{decompressed, decompressed_with_window};
 pub use error::Error;
 
 use metrolith_model::{Columns, Labels};

@@ -65,7 +65,7 @@ async fn a_client_that_sends_a_large_body_still_receives_the_rejection() {
     // The body exceeds the socket buffers.
     let body = vec![0; 16 << 20];
     for (path, tenant, encoding, status) in [
-        ("/api/v1/write", "a", "zstd", "415 Unsupported Media Type"),
+        ("/api/v1/write", "a", "br", "415 Unsupported Media Type"),
         ("/api/v1/write", "a|b", "snappy", "400 Bad Request"),
         ("/api/v1/writes", "a", "snappy", "404 Not Found"),
     ] {

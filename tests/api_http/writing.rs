@@ -1,5 +1,6 @@
 //! Remote write: durability, rejections and their messages.
 
+use std::io::Read;
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -244,6 +245,39 @@ async fn a_start_timestamp_is_stored_as_first_sent_even_if_it_is_later_than_its_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_encodings_of_vector_fluent_bit_and_older_vmagents_are_stored() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    let (url, t) = (format!("{}/api/v1/write", node.url), recent());
+    let message = |name: &str| {
+        v1::WriteRequest { timeseries: vec![metric(name, &[(t, 1.0)])], ..Default::default() }.encode_to_vec()
+    };
+    let mut gzip = Vec::new();
+    flate2::read::GzEncoder::new(&message("gzip")[..], Default::default()).read_to_end(&mut gzip).unwrap();
+    let prometheus = ("X-Prometheus-Remote-Write-Version", "0.1.0");
+    let vmagent = ("X-VictoriaMetrics-Remote-Write-Version", "1");
+    for (name, encoding, version, bytes) in [
+        ("gzip", "gzip", prometheus, gzip),
+        // Vector streams, so its frames have no content size. Those of Fluent Bit have one.
+        ("vector", "zstd", prometheus, zstd::encode_all(&message("vector")[..], 3).unwrap()),
+        ("fluent_bit", "zstd", prometheus, zstd::bulk::compress(&message("fluent_bit"), 1).unwrap()),
+        ("queued_by_vmagent", "zstd", vmagent, compress(&message("queued_by_vmagent"))),
+    ] {
+        let post = node.client.post(&url).header("Content-Type", "application/x-protobuf");
+        let post = post.header("Content-Encoding", encoding).header(version.0, version.1);
+        assert_eq!(post.body(bytes).send().await.unwrap().status(), STORED, "{name}");
+        assert!(node.instant(name, t).await.contains(name));
+    }
+
+    let handshake = || node.client.post(format!("{url}?get_vm_proto_version=1"));
+    let reply = handshake().send().await.unwrap();
+    assert_eq!((reply.status().as_u16(), reply.text().await.unwrap()), (200, "1".to_owned()));
+    assert_eq!(handshake().body(compress(&message("kept"))).send().await.unwrap().status(), STORED);
+    assert!(node.instant("kept", t).await.contains("kept"));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_write_requests_are_rejected_entirely() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with(dir.path(), &[("write.max_body_bytes", "64KiB")], &[]).await;
@@ -255,9 +289,9 @@ async fn malformed_write_requests_are_rejected_entirely() {
         assert_eq!(reply.status, 415, "{content_type}: {}", reply.body);
         assert!(reply.body.contains(content_type), "{}", reply.body);
     }
-    let gzip =
-        node.client.post(format!("{}/api/v1/write", node.url)).header("Content-Encoding", "gzip").body(good.clone());
-    assert_eq!(gzip.send().await.unwrap().status(), 415);
+    let brotli =
+        node.client.post(format!("{}/api/v1/write", node.url)).header("Content-Encoding", "br").body(good.clone());
+    assert_eq!(brotli.send().await.unwrap().status(), 415);
 
     let inflated = [&[0xff, 0xff, 0x03][..], &[0; 10]].concat();
     for (case, bytes, fragment) in [
@@ -265,7 +299,7 @@ async fn malformed_write_requests_are_rejected_entirely() {
         ("an impossible declared length", inflated, "declare"),
         ("no protobuf", compress(b"\x0a\xff\xff\xff\xff\x0f"), "decode write request"),
         ("a long body", vec![0; (64 << 10) + 1], "write.max_body_bytes (65536)"),
-        ("a body that is too long after decompression", compress(&vec![0; 65 << 10]), "the limit is 65536"),
+        ("a body that is too long after decompression", compress(&vec![0; 65 << 10]), "write.max_body_bytes (65536)"),
     ] {
         let reply = node.send("application/x-protobuf", bytes).await;
         assert_eq!(reply.status, 400, "{case}: {}", reply.body);

@@ -21,6 +21,7 @@ mod clients;
 mod cluster;
 mod command_line;
 mod compare;
+mod compression;
 mod crash;
 mod disasters;
 mod discovery;

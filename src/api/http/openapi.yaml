@@ -417,6 +417,7 @@ paths:
       parameters: *tenant
       requestBody: &written {$ref: '#/components/requestBodies/Write'}
       responses: &write_replies
+        '200': {description: 'The answer `1` to the handshake of older vmagents: an empty body with `?get_vm_proto_version=1`', content: {text/plain: {schema: {type: string}}}}
         '204':
           description: All samples are stored durably
           headers: &counts
@@ -424,6 +425,7 @@ paths:
             X-Prometheus-Remote-Write-Histograms-Written: {schema: {type: integer}}
             X-Prometheus-Remote-Write-Exemplars-Written: {schema: {type: integer}}
         '400': {description: The samples named in the body were rejected permanently; the rest are stored, headers: *counts, content: {text/plain: {schema: {type: string}}, application/json: {schema: {$ref: '#/components/schemas/Error'}}}}
+        '409': {description: 'In place of 400 for a request with `X-VictoriaMetrics-Remote-Write-Version`, so that vmagent keeps sending zstd', headers: *counts, content: {text/plain: {schema: {type: string}}}}
         '412': {description: 'In a tenant that has a mirror too, a mirror lacks the role `mirror` or would change labels', content: {text/plain: {schema: {type: string}}}}
         '429': {description: A limit was reached; try again later, content: &said {text/plain: {schema: {type: string}}}}
         '503': {description: Temporarily unavailable; try again later, content: *said}
@@ -1335,7 +1337,7 @@ components:
     CardinalityForm: {required: true, description: The same parameters as for GET, content: {application/x-www-form-urlencoded: {schema: {type: object, properties: {'label_names[]': {type: array, items: {type: string}}}, additionalProperties: {type: string}}}}}
     Write:
       required: true
-      description: 'A snappy-compressed `prometheus.WriteRequest`, or `io.prometheus.write.v2.Request` if selected by `proto=` in the content type'
+      description: 'A `prometheus.WriteRequest`, or `io.prometheus.write.v2.Request` if selected by `proto=` in the content type. `Content-Encoding` is snappy (the default), zstd, gzip or deflate'
       content: {application/x-protobuf: {schema: {type: string, format: binary}}}
   responses:
     Query:

@@ -40,7 +40,7 @@ async fn write(State(server): State<Arc<MockReceiver>>, headers: HeaderMap, body
         return (StatusCode::SERVICE_UNAVAILABLE, [("Retry-After", "0")], "not now").into_response();
     }
     let text = |name: &str| headers.get(name).map(|v| v.to_str().unwrap());
-    let protocol = WriteProtocol::negotiate(text("content-type"), text("content-encoding")).unwrap();
+    let (protocol, _) = WriteProtocol::negotiate(text("content-type"), text("content-encoding")).unwrap();
     let mut decoder = Decoder::default();
     let tenant = TenantId::new(text("x-scope-orgid").unwrap()).unwrap();
     decoder.decode(protocol, &body, &tenant, &DecodeLimits::default()).unwrap();

@@ -9,7 +9,7 @@ use super::histogram::{BucketBudget, HistogramReader};
 use super::labels::LabelWriter;
 use super::v2::Symbols;
 use super::wire::{ProtoReader, WireError};
-use super::{DecodeError, WriteProtocol, snappy, v1, v2};
+use super::{Compressed, Compression, DecodeError, WriteProtocol, v1, v2};
 use crate::outcome::Rejections;
 use metrolith_model::labels::{LabelBounds, SeriesHasher};
 use metrolith_model::{Batch, TenantId};
@@ -79,7 +79,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Decompresses and decodes one request of `tenant`, replacing the contents of `self.batch` and `self.rejected`.
+    /// Decodes a snappy body without reserving memory, for tests and benchmarks.
     pub fn decode(
         &mut self,
         protocol: WriteProtocol,
@@ -88,9 +88,25 @@ impl Decoder {
         limits: &DecodeLimits,
     ) -> Result<(), DecodeError> {
         self.clear();
+        let body = Compressed::new(Compression::Snappy, body, limits.body_bytes)?;
+        self.decode_compressed(protocol, &body, tenant, limits, |_| Ok(()))
+    }
+
+    /// Decompresses and decodes one request of `tenant`, replacing the contents of `self.batch` and `self.rejected`.
+    /// `reserve` is that of [`Compressed::decompress`].
+    pub(crate) fn decode_compressed<E: From<DecodeError>>(
+        &mut self,
+        protocol: WriteProtocol,
+        body: &Compressed<'_>,
+        tenant: &TenantId,
+        limits: &DecodeLimits,
+        reserve: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.clear();
         let mut buffer = std::mem::take(&mut self.buffer);
-        let result = snappy::decompress(body, limits.body_bytes, &mut buffer)
-            .and_then(|len| self.decode_message(protocol, &buffer[..len], tenant, limits));
+        let result = body
+            .decompress(&mut buffer, reserve)
+            .and_then(|len| Ok(self.decode_message(protocol, &buffer[..len], tenant, limits)?));
         self.buffer = buffer;
         result
     }

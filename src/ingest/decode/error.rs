@@ -4,26 +4,19 @@
 //!
 //! *Not here:* single bad series (`ingest::outcome`).
 
-use std::fmt;
+use std::{fmt, io};
 
+use super::Compression;
 use super::wire::WireError;
 use metrolith_model::error::{HasKind, Kind};
 
 /// Why a request could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// The declared decompressed size exceeds the limit.
-    #[error("decompress write request: it declares {declared} bytes, the limit is {limit} (write.max_body_bytes)")]
-    TooLarge { declared: usize, limit: usize },
-    /// The declared decompressed size is impossible for a body of this length.
-    #[error("decompress write request: {body} bytes of snappy cannot expand to the declared {declared} bytes")]
-    Inflated {
-        declared: usize,
-        /// Compressed size in bytes.
-        body: usize,
-    },
-    #[error("decompress write request: not a snappy block: {0}")]
-    Snappy(#[source] snap::Error),
+    #[error("decompress body: longer than write.max_body_bytes ({limit})")]
+    TooLarge { limit: usize },
+    #[error("decompress body as {}: {error}", .announced.name())]
+    Corrupt { announced: Compression, error: io::Error },
     /// The protobuf message is invalid or exceeds a decoding limit.
     #[error("decode write request: {}{error}", SeriesPrefix(*.series))]
     Malformed {

@@ -6,6 +6,7 @@
 //! *Not here:* limits of tenants and time (`ingest::limits::admit`), HTTP (`api`).
 
 mod assembly;
+mod compression;
 mod decoder;
 mod error;
 pub mod exposition;
@@ -15,10 +16,10 @@ mod labels;
 pub mod otlp;
 mod pool;
 mod protocol;
-mod snappy;
 mod v1;
 mod v2;
 
+pub use compression::{ACCEPTED_ENCODINGS, Compressed, Compression};
 pub use decoder::{DecodeLimits, Decoder};
 pub use error::DecodeError;
 pub use pool::{DecoderPool, PooledDecoder};

@@ -1,4 +1,4 @@
-//! Determines the remote write version of a request.
+//! Determines the version and the compression of a remote write request.
 //!
 //! *Invariants:* unknown values are rejected, never guessed. Absent headers mean 1.0 with snappy, as old senders
 //! expect.
@@ -6,6 +6,8 @@
 //! *Not here:* the HTTP status for an unsupported request (415, `api`).
 //!
 //! Source: remote write specifications 1.0 and 2.0, "Protocol".
+
+use super::{ACCEPTED_ENCODINGS, Compression};
 
 /// A version of remote write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -16,30 +18,31 @@ pub enum WriteProtocol {
     V2,
 }
 
-/// A media type or encoding that is not remote write.
+/// A media type or encoding that cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnsupportedMedia {
     /// The `Content-Type` is not supported.
     #[error("read write request: content type {0:?} is not application/x-protobuf with a supported proto")]
     Type(String),
     /// The `Content-Encoding` is not supported.
-    #[error("read write request: content encoding {0:?} is not snappy")]
+    #[error("unknown encoding {0:?}: use one of {ACCEPTED_ENCODINGS}")]
     Encoding(String),
 }
 
 const MEDIA_TYPE: &str = "application/x-protobuf";
 
 impl WriteProtocol {
-    /// The version that the headers `Content-Type` and `Content-Encoding` announce.
-    pub fn negotiate(content_type: Option<&str>, content_encoding: Option<&str>) -> Result<Self, UnsupportedMedia> {
-        let encoding = content_encoding.unwrap_or("").trim();
-        if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") {
-            return Err(UnsupportedMedia::Encoding(encoding.to_owned()));
-        }
+    /// The version and the compression that the headers `Content-Type` and `Content-Encoding` announce.
+    pub fn negotiate(
+        content_type: Option<&str>,
+        content_encoding: Option<&str>,
+    ) -> Result<(Self, Compression), UnsupportedMedia> {
+        let encoding = content_encoding.filter(|encoding| !encoding.trim().is_empty());
+        let compression = encoding.map_or(Ok(Compression::Snappy), Compression::of_header)?;
         let header = content_type.unwrap_or("").trim();
         let unsupported = || UnsupportedMedia::Type(header.to_owned());
         if header.is_empty() {
-            return Ok(Self::V1);
+            return Ok((Self::V1, compression));
         }
         let mut parts = header.split(';').map(str::trim);
         if !parts.next().is_some_and(|media| media.eq_ignore_ascii_case(MEDIA_TYPE)) {
@@ -56,7 +59,7 @@ impl WriteProtocol {
                 };
             }
         }
-        Ok(protocol)
+        Ok((protocol, compression))
     }
 
     /// The `Content-Type` of a request.
@@ -89,8 +92,11 @@ mod tests {
             (Some("application/x-protobuf;proto=io.prometheus.write.v2.Request"), WriteProtocol::V2),
             (Some("application/x-protobuf; proto=io.prometheus.write.v2.Request; charset=utf-8"), WriteProtocol::V2),
         ] {
-            assert_eq!(WriteProtocol::negotiate(content_type, Some("snappy")), Ok(want));
-            assert_eq!(WriteProtocol::negotiate(content_type, None), Ok(want));
+            assert_eq!(WriteProtocol::negotiate(content_type, None), Ok((want, Compression::Snappy)));
+            for encoding in ACCEPTED_ENCODINGS.split(", ") {
+                let (protocol, compression) = WriteProtocol::negotiate(content_type, Some(encoding)).unwrap();
+                assert_eq!((protocol, compression.name()), (want, encoding));
+            }
         }
     }
 
@@ -103,6 +109,6 @@ mod tests {
         ] {
             assert!(matches!(WriteProtocol::negotiate(Some(bad), None), Err(UnsupportedMedia::Type(_))), "{bad}");
         }
-        assert!(matches!(WriteProtocol::negotiate(None, Some("gzip")), Err(UnsupportedMedia::Encoding(_))));
+        assert!(matches!(WriteProtocol::negotiate(None, Some("br")), Err(UnsupportedMedia::Encoding(_))));
     }
 }

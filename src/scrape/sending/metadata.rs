@@ -12,7 +12,7 @@ use futures::FutureExt;
 use super::answer::Outcome;
 use super::destination::Destination;
 use super::queue::Context;
-use super::wire::metadata_body;
+use super::wire::metadata_message;
 use metrolith_env::Backoff;
 use metrolith_model::TenantId;
 use metrolith_query::reader::Reader;
@@ -53,7 +53,8 @@ async fn refresh(context: &Context, to: &Destination) -> Result<(), String> {
         return Ok(());
     }
     for rows in rows.chunks(to.config.metadata_config.max_samples_per_send) {
-        let answer = to.attempt(&metadata_body(rows)?).await;
+        let message = metadata_message(rows);
+        let answer = to.attempt(0, Arc::new(move || message.clone())).await;
         if !matches!(answer.outcome, Outcome::Stored(_)) {
             to.metrics.metadata_failed.inc_by(rows.len() as u64);
             return Err(answer.reason);

@@ -6,8 +6,8 @@
 //! *Flow:*
 //! 1. Every replica queues the samples as it applies them (`ingest::shard::outbox`).
 //! 2. The leader runs a task for each queue and destination (`service`, `delivery`). It seals a parcel, turns its `rows`
-//!    into requests (`encode`, `wire`) under the cluster's `labels`, sends them (`sender`, `destination`), and commits
-//!    the position.
+//!    into requests (`encode`, `wire`) under the cluster's `labels`, sends them (`sender`, `destination`) with zstd or
+//!    snappy (`negotiation`), and commits the position.
 //! 3. Another task spills a backlog, and gives up what is beyond its bounds (`backlog`).
 //!
 //! *Invariants:* no write waits for a destination. A new leader repeats at most one parcel, cut in the same places:
@@ -26,6 +26,7 @@ mod handover;
 mod labels;
 mod metadata;
 mod metrics;
+mod negotiation;
 mod probe;
 mod queue;
 mod rows;
@@ -40,6 +41,7 @@ mod wire;
 pub use answer::WRITTEN_HEADERS;
 pub use destination::{CLUSTER_HEADER, LOOP, MIRROR_HEADER, RELABELLED};
 pub use handover::Handover;
+pub use negotiation::VM_HANDSHAKE;
 pub use queue::Context;
 pub use service::Service;
 pub use spill::sweep;

@@ -12,8 +12,9 @@ use super::answer::{Answer, Outcome, WRITTEN_HEADERS};
 use super::destination::Destination;
 use super::encode::{Encoder, Round};
 use super::rows::LabelSource;
+use super::run::samples_in;
 use super::spill::with_labels;
-use super::wire::{Body, samples_body};
+use super::wire::{Body, samples_message};
 use metrolith_config::scrape::Scraping;
 use metrolith_config::sending::DestinationConfig;
 use metrolith_formats::proto::{prometheus as v1, write_v2 as v2};
@@ -76,11 +77,12 @@ impl Replica {
 }
 
 fn bodies(rounds: &[Round], is_v2: bool) -> Vec<Vec<Body>> {
-    let body = |runs: &Vec<_>| samples_body(runs, is_v2, &Default::default()).unwrap();
+    let body =
+        |runs: &Vec<_>| Body::new(&samples_message(runs, is_v2, &Default::default()), samples_in(runs), false).unwrap();
     rounds.iter().map(|round| round.iter().map(body).collect()).collect()
 }
 
-fn response(status: u16) -> Response {
+pub(super) fn response(status: u16) -> Response {
     let (status, headers) = (hyper::StatusCode::from_u16(status).unwrap(), Default::default());
     Response { status, headers, body: Ok("<p>".into()), is_too_large: false, lacks_memory: false, secrets: Vec::new() }
 }
@@ -233,11 +235,12 @@ async fn only_a_request_that_found_a_connection_may_have_arrived() {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let mut config = Arc::clone(&destination("").config);
     Arc::make_mut(&mut config).url.0 = format!("http://{}", socket.local_addr().unwrap());
-    let (to, body) = (destination_of(&config), Body { bytes: Bytes::new(), samples: 0 });
-    assert!(!to.attempt(&body).await.is_ambiguous);
+    let to = destination_of(&config);
+    assert!(!to.attempt(0, Arc::new(Vec::new)).await.is_ambiguous);
     let listener = socket.listen(1).unwrap();
-    let (answer, ()) =
-        tokio::join!(to.attempt(&body), async { listener.accept().await.unwrap().0.readable().await.unwrap() });
+    let (answer, ()) = tokio::join!(to.attempt(0, Arc::new(Vec::new)), async {
+        listener.accept().await.unwrap().0.readable().await.unwrap()
+    });
     assert!(answer.is_ambiguous);
 }
 

@@ -13,20 +13,35 @@ use prost::Message;
 use prost::encoding::encode_varint;
 
 use super::rows::{Row, Value};
-use super::run::{Run, samples_in};
+use super::run::Run;
 use metrolith_formats::proto::wire::{FIXED64, LEN, VARINT, tag};
+use metrolith_ingest::decode::Compression;
 use metrolith_model::codec::{put_f64, put_str, put_varint};
 use metrolith_model::labels::LabelIter;
 use metrolith_model::{METRIC_NAME, MetadataRow};
 use metrolith_query::lookups::read::histogram_of;
+use metrolith_raft::peers::compress_zstd;
 
 /// The metadata of a tenant, by metric family.
 pub(super) type Families = HashMap<Arc<str>, MetadataRow>;
 
 pub(super) struct Body {
-    /// Compressed.
     pub bytes: Bytes,
+    pub compression: Compression,
     pub samples: u64,
+}
+
+impl Body {
+    /// Uses snappy unless zstd is allowed and makes the message smaller.
+    pub(super) fn new(message: &[u8], samples: u64, allows_zstd: bool) -> Result<Self, String> {
+        let (compression, compressed) = match allows_zstd.then(|| compress_zstd(message)).flatten() {
+            Some(compressed) => (Compression::Zstd, Ok(compressed)),
+            None => (Compression::Snappy, snap::raw::Encoder::new().compress_vec(message)),
+        };
+        let compressed = compressed.map_err(|e| format!("compress a request: {e}"))?;
+        // Its buffer is as large as the message.
+        Ok(Self { bytes: Bytes::copy_from_slice(&compressed), compression, samples })
+    }
 }
 
 /// The field numbers in which the versions differ.
@@ -112,21 +127,20 @@ impl Writer<'_> {
     }
 }
 
-pub(super) fn samples_body(runs: &[Run], is_v2: bool, families: &Families) -> Result<Body, String> {
+pub(super) fn samples_message(runs: &[Run], is_v2: bool, families: &Families) -> Vec<u8> {
     let mut writer = Writer { message: Vec::new(), symbols: is_v2.then(Symbols::default), families };
     for run in runs {
         writer.series(&run.labels, &run.rows[run.samples.clone()], &run.rows[run.exemplars.clone()]);
     }
-    let message = match writer.symbols {
+    match writer.symbols {
         // Mimir wants the symbols before the series.
         Some(symbols) => [symbols.encoded, writer.message].concat(),
         None => writer.message,
-    };
-    compress(&message, samples_in(runs))
+    }
 }
 
 /// A request of 1.0 with only metadata.
-pub(super) fn metadata_body(rows: &[MetadataRow]) -> Result<Body, String> {
+pub(super) fn metadata_message(rows: &[MetadataRow]) -> Vec<u8> {
     let mut message = Vec::new();
     for row in rows {
         nested(&mut message, 3, |out| {
@@ -136,13 +150,7 @@ pub(super) fn metadata_body(rows: &[MetadataRow]) -> Result<Body, String> {
                 .for_each(|(field, value)| text(out, field, value));
         });
     }
-    compress(&message, 0)
-}
-
-fn compress(message: &[u8], samples: u64) -> Result<Body, String> {
-    let compressed = snap::raw::Encoder::new().compress_vec(message).map_err(|e| format!("compress a request: {e}"))?;
-    // Its buffer is as large as the message.
-    Ok(Body { bytes: Bytes::copy_from_slice(&compressed), samples })
+    message
 }
 
 fn put_labels(out: &mut Vec<u8>, canonical: &str, symbols: &mut Option<Symbols>) {

@@ -1,10 +1,9 @@
 //! Reads a request's body into memory, and decompresses it.
 //!
-//! *Invariants:* the limit holds both before and after decompression. Memory is reserved at the gate as it is filled.
+//! *Invariants:* the limit holds both before and after decompression. Memory is reserved at the gate before it is filled.
 //!
-//! *Not here:* dumps, which are streamed (`dumps`); remote write's snappy, which has pooled buffers (`ingest::decode`).
+//! *Not here:* dumps, which are streamed (`dumps`); the compression formats (`ingest::decode`).
 
-use std::io::Read;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -14,40 +13,35 @@ use futures::StreamExt;
 
 use super::failure::WriteFailure;
 use crate::http::server::grpc::is_grpc;
+use metrolith_ingest::decode::{Compressed, Compression};
 use metrolith_ingest::limits::gate::WritePermit;
 use metrolith_model::error::Kind;
 
 /// Timeout for receiving the request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Other tasks get a turn after this much is decompressed, which takes less than a millisecond.
-const STEP_BYTES: usize = 256 << 10;
-const SNAPPY_STREAM_MAGIC: &[u8] = b"\xff\x06\x00\x00sNaPpY";
-
-/// A number of bytes, and the name of the setting that it comes from.
-pub(super) type Limit<'a> = (usize, &'a str);
 
 pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// Reads the body as it was sent.
+/// Reads the body as it was sent. `limit` is `write.max_body_bytes`.
 pub(super) async fn read(
     headers: &HeaderMap,
     body: Body,
-    limit: Limit<'_>,
+    limit: usize,
     permit: &mut WritePermit<'_>,
 ) -> Result<Bytes, WriteFailure> {
     let read_error = |e: axum::Error| WriteFailure::new(Kind::Invalid, format!("read body: {e}"));
     let read_all = async {
         if let Some(length) = header_text(headers, "content-length").and_then(|text| text.parse().ok()) {
-            check_length("read", length, limit)?;
+            check_length(length, limit)?;
             permit.grow(length)?;
-            return axum::body::to_bytes(body, limit.0).await.map_err(read_error);
+            return axum::body::to_bytes(body, limit).await.map_err(read_error);
         }
         let (mut chunks, mut buffer) = (body.into_data_stream(), BytesMut::new());
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(read_error)?;
-            check_length("read", buffer.len() + chunk.len(), limit)?;
+            check_length(buffer.len() + chunk.len(), limit)?;
             permit.grow(chunk.len())?;
             buffer.extend_from_slice(&chunk);
         }
@@ -62,7 +56,7 @@ pub(super) async fn read(
 pub(super) async fn read_decompressed(
     headers: &HeaderMap,
     body: Body,
-    limit: Limit<'_>,
+    limit: usize,
     permit: &mut WritePermit<'_>,
 ) -> Result<Bytes, WriteFailure> {
     let body = read(headers, body, limit, permit).await?;
@@ -73,65 +67,34 @@ pub(super) async fn read_decompressed(
         }
         _ => return Err(WriteFailure::new(Kind::Invalid, "read body: expected exactly one gRPC message")),
     };
-    match encoding.unwrap_or_default().to_ascii_lowercase().as_str() {
-        "" | "identity" => Ok(body),
-        encoding => decompress(encoding, &body, limit, permit).await.map(Bytes::from),
-    }
-}
-
-async fn decompress(
-    encoding: &str,
-    body: &[u8],
-    limit: Limit<'_>,
-    permit: &mut WritePermit<'_>,
-) -> Result<Vec<u8>, WriteFailure> {
-    let invalid = |e: std::io::Error| WriteFailure::new(Kind::Invalid, format!("decompress body as {encoding}: {e}"));
-    let mut input: Box<dyn Read + Send + '_> = match encoding {
-        "gzip" | "x-gzip" => Box::new(flate2::bufread::MultiGzDecoder::new(body)),
-        "deflate" | "zlib" => Box::new(flate2::bufread::ZlibDecoder::new(body)),
-        "zstd" => Box::new(zstd::Decoder::with_buffer(body).map_err(invalid)?),
-        // Senders use this name for both of snappy's formats.
-        "snappy" | "x-snappy-framed" if body.starts_with(SNAPPY_STREAM_MAGIC) => {
-            Box::new(snap::read::FrameDecoder::new(body))
-        }
-        "snappy" => {
-            let length = snap::raw::decompress_len(body).map_err(|e| invalid(e.into()))?;
-            check_length("decompress", length, limit)?;
-            permit.grow(length)?;
-            return snap::raw::Decoder::new().decompress_vec(body).map_err(|e| invalid(e.into()));
-        }
-        _ => {
-            let message = format!("unknown encoding {encoding:?}: use gzip, zstd, deflate, snappy or none");
-            return Err(WriteFailure::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
-        }
+    let Some(encoding) = encoding.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case("identity")) else {
+        return Ok(body);
     };
-    let mut plain = Vec::with_capacity(STEP_BYTES.min(body.len() * 16));
-    loop {
-        let added = Read::take(&mut input, STEP_BYTES as u64).read_to_end(&mut plain).map_err(invalid)?;
-        check_length("decompress", plain.len(), limit)?;
-        permit.grow(added)?;
-        if added < STEP_BYTES {
-            return Ok(plain);
-        }
-        tokio::task::yield_now().await;
-    }
+    let compressed = Compressed::new(Compression::of_header(encoding)?, &body, limit)?;
+    permit.grow(compressed.expected_len())?;
+    let mut plain = Vec::new();
+    let length = compressed.decompress(&mut plain, |more| permit.grow(more).map_err(WriteFailure::from))?;
+    plain.truncate(length);
+    Ok(plain.into())
 }
 
-fn check_length(action: &str, length: usize, (limit, setting): Limit<'_>) -> Result<(), WriteFailure> {
+fn check_length(length: usize, limit: usize) -> Result<(), WriteFailure> {
     if length <= limit {
         return Ok(());
     }
-    let message = format!("{action} body: longer than {setting} ({limit})");
+    let message = format!("read body: longer than write.max_body_bytes ({limit})");
     Err(WriteFailure::with_status(StatusCode::PAYLOAD_TOO_LARGE, message))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use super::*;
     use metrolith_ingest::limits::gate::{Gate, GateOptions};
     use metrolith_ingest::metrics::Metrics;
 
-    const LIMIT: usize = STEP_BYTES + 10;
+    const LIMIT: usize = 100_000;
 
     /// The length of the decompressed body, or the status.
     async fn read_with(headers: &[(&str, &str)], body: &[u8]) -> Result<usize, u16> {
@@ -141,7 +104,7 @@ mod tests {
         for (name, value) in headers {
             map.insert(name.parse::<axum::http::HeaderName>().unwrap(), value.parse().unwrap());
         }
-        let result = read_decompressed(&map, body.to_vec().into(), (LIMIT, "limit"), &mut gate.empty_permit()).await;
+        let result = read_decompressed(&map, body.to_vec().into(), LIMIT, &mut gate.empty_permit()).await;
         result.map(|plain| plain.len()).map_err(|e| e.status.as_u16())
     }
 

@@ -33,7 +33,7 @@ use metrolith_ingest::write::Write;
 use metrolith_ingest::{IngestError, Origin, thanos};
 use metrolith_model::error::{Error, Kind};
 use metrolith_model::{Batch, BatchBuilder, Labels, LabelsBuilder, SampleRow, TenantId};
-use metrolith_transfer::decompressed;
+use metrolith_transfer::decompressed_with_window;
 use metrolith_transfer::dump::{self, CsvFormat, Format, Options};
 
 /// A batch is stored once it takes about this much memory.
@@ -132,6 +132,10 @@ fn store(
     write.selectors = Team::of(&request.extensions).0;
     let invalid = |message: String| Error::new(Kind::Invalid, message);
     let thanos_tenant = thanos_tenant(app, &request.headers, tenant).map_err(invalid)?;
+    let input = decompressed_with_window(BodyReader { chunks: body.into_data_stream(), chunk: Bytes::new(), runtime });
+    if let Ok((_, window_bytes)) = &input {
+        write.permit.grow(*window_bytes).map_err(to_error)?;
+    }
     let (mut builder, mut outcome, mut reserved) = (BatchBuilder::new(tenant), WriteOutcome::default(), 0);
     let mut uncounted = Uncounted { app, tenant, batches: Vec::new() };
     let mut flush = |builder: &mut BatchBuilder| {
@@ -146,21 +150,20 @@ fn store(
         builder.clear();
         Ok::<(), Error>(())
     };
-    let (reader, mut failure) = (BodyReader { chunks: body.into_data_stream(), chunk: Bytes::new(), runtime }, None);
+    let mut failure = None;
     // VictoriaMetrics reads small timestamps in Prometheus text as seconds.
     let is_text = matches!(format, Format::PrometheusText);
-    let report =
-        decompressed(reader).map_err(|e| metrolith_transfer::Error::io("read body", e)).and_then(|mut input| {
-            dump::decode(format, "body", &mut input, options, &mut |labels, samples| {
-                for &(t, v) in samples {
-                    let t = if is_text && i32::try_from(t).is_ok() { t * 1000 } else { t };
-                    builder.float(SampleRow { t, v, start: 0 });
-                }
-                builder.end_series(labels.canonical());
-                failure = if builder.batch.bytes() < BATCH_BYTES { None } else { flush(&mut builder).err() };
-                if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })
-        });
+    let report = input.map_err(|e| metrolith_transfer::Error::io("read body", e)).and_then(|(mut input, _)| {
+        dump::decode(format, "body", &mut input, options, &mut |labels, samples| {
+            for &(t, v) in samples {
+                let t = if is_text && i32::try_from(t).is_ok() { t * 1000 } else { t };
+                builder.float(SampleRow { t, v, start: 0 });
+            }
+            builder.end_series(labels.canonical());
+            failure = if builder.batch.bytes() < BATCH_BYTES { None } else { flush(&mut builder).err() };
+            if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })
+    });
     failure.map_or_else(|| flush(&mut builder), Err)?;
     runtime.wait_for(uncounted.reject(&mut outcome))?;
     let stored = format!("{} samples are stored", outcome.samples);

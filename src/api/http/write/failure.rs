@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use crate::http::app::App;
 use crate::http::reply::{plain_error, write_status};
 use metrolith_ingest::IngestError;
+use metrolith_ingest::decode::{DecodeError, UnsupportedMedia};
 use metrolith_model::error::{HasKind, Kind};
 
 /// A failed write; some of its samples may still have been stored.
@@ -44,6 +45,21 @@ impl WriteFailure {
 impl From<IngestError> for WriteFailure {
     fn from(e: IngestError) -> Self {
         Self { retry_after_s: e.retry_after_s(), ..Self::new(e.kind(), e.to_string()) }
+    }
+}
+
+impl From<DecodeError> for WriteFailure {
+    fn from(e: DecodeError) -> Self {
+        match e {
+            DecodeError::TooLarge { .. } => Self::with_status(StatusCode::PAYLOAD_TOO_LARGE, e.to_string()),
+            _ => Self::new(e.kind(), e.to_string()),
+        }
+    }
+}
+
+impl From<UnsupportedMedia> for WriteFailure {
+    fn from(e: UnsupportedMedia) -> Self {
+        Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, e.to_string())
     }
 }
 

@@ -19,7 +19,7 @@ use axum::http::{Method, StatusCode};
 use super::body::{header_text, read_decompressed};
 use super::dumps::extra_labels;
 use super::failure::WriteFailure;
-use super::receive::{body_limit, task_failure};
+use super::receive::task_failure;
 use super::thanos::thanos_tenant;
 use crate::http::app::App;
 use crate::http::params::Params;
@@ -80,7 +80,7 @@ impl Change {
         let (request, body) = request.into_parts();
         let mut permit = self.app.ingest.gate.enter(0)?;
         self.app.ingest.rates.admit_request(&self.tenant, &self.limits)?;
-        let body = read_decompressed(&request.headers, body, body_limit(&self.app), &mut permit).await?;
+        let body = read_decompressed(&request.headers, body, self.app.ingest.max_body_bytes(), &mut permit).await?;
         permit.grow(EXPANSION * body.len().min(contents::MAX_BYTES))?;
         // curl calls every body a form.
         let content_type = header_text(&request.headers, "content-type").unwrap_or_default();

@@ -16,7 +16,7 @@ use axum::http::request::Parts;
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 
-use super::body::{Limit, header_text, read_decompressed};
+use super::body::{header_text, read_decompressed};
 use super::dumps::extra_labels;
 use super::failure::WriteFailure;
 use super::losses;
@@ -256,7 +256,8 @@ pub(super) async fn receive<T: Send + 'static>(
     let (request, body) = request.into_parts();
     let task = spawn(async move {
         let mut push = Push::begin(&app, origin, &tenant, &request)?;
-        let message = read_decompressed(&request.headers, body, body_limit(&app), &mut push.write.permit).await?;
+        let message =
+            read_decompressed(&request.headers, body, app.ingest.max_body_bytes(), &mut push.write.permit).await?;
         let started_at = app.cluster.clock.monotonic();
         let (report, mut decoded) = push.decode(message, decode).await?;
         let mut outcome = WriteOutcome::default();
@@ -264,10 +265,6 @@ pub(super) async fn receive<T: Send + 'static>(
         Ok::<_, WriteFailure>(Received { report, outcome })
     });
     task.await.unwrap_or_else(|e| Err(task_failure(e)))
-}
-
-pub(super) fn body_limit(app: &App) -> Limit<'static> {
-    (app.ingest.max_body_bytes(), "write.max_body_bytes")
 }
 
 pub(super) fn task_failure(e: JoinError) -> WriteFailure {

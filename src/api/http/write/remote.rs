@@ -2,58 +2,74 @@
 //!
 //! *Invariants:* 2xx means that every sample not reported as rejected is durable. The sender must not retry after 400,
 //! and should retry after 429 or 503. Response headers count the samples, histograms and exemplars that are known to be
-//! stored, also after a failure.
+//! stored, also after a failure. `Accept-Encoding` tells senders that this node takes zstd (RFC 7694).
 //!
 //! *Not here:* decoding, limits, durability (`ingest`).
 
 use std::sync::Arc;
 
+use axum::body::HttpBody;
 use axum::extract::{Request, State};
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
 use super::body::{self, header_text};
 use super::failure::WriteFailure;
-use super::receive::{Push, body_limit, task_failure};
+use super::receive::{Push, task_failure};
 use crate::http::access::Caller;
 use crate::http::app::App;
+use crate::http::params::Params;
 use crate::http::tenant::Tenant;
 use metrolith_config::sending::Sent;
 use metrolith_env::work::spawn;
 use metrolith_ingest::Origin;
-use metrolith_ingest::decode::WriteProtocol;
+use metrolith_ingest::decode::{ACCEPTED_ENCODINGS, WriteProtocol};
 use metrolith_ingest::outcome::WriteOutcome;
 use metrolith_model::TenantId;
 use metrolith_model::error::Kind;
-use metrolith_scrape::sending::{CLUSTER_HEADER, LOOP, MIRROR_HEADER, RELABELLED, WRITTEN_HEADERS};
+use metrolith_scrape::sending::{CLUSTER_HEADER, LOOP, MIRROR_HEADER, RELABELLED, VM_HANDSHAKE, WRITTEN_HEADERS};
+
+/// vmagent sets it on the requests that it compresses with zstd.
+const VM_VERSION_HEADER: &str = "x-victoriametrics-remote-write-version";
 
 /// `POST /api/v1/write` and its aliases.
 pub(super) async fn remote_write(State(app): State<App>, Tenant(tenant): Tenant, request: Request) -> Response {
-    let [content_type, encoding] =
-        ["content-type", "content-encoding"].map(|name| header_text(request.headers(), name));
-    let protocol = match WriteProtocol::negotiate(content_type, encoding) {
-        Ok(protocol) => protocol,
-        Err(e) => return (StatusCode::UNSUPPORTED_MEDIA_TYPE, e.to_string()).into_response(),
-    };
+    if is_vm_handshake(&request) {
+        return "1".into_response();
+    }
+    let is_vm_protocol = request.headers().contains_key(VM_VERSION_HEADER);
     let task = spawn(async move {
         let mut outcome = WriteOutcome::default();
-        let result = read_and_store(&app, &tenant, protocol, request, &mut outcome).await;
+        let result = read_and_store(&app, &tenant, request, &mut outcome).await;
         with_counts(result.map(|()| StatusCode::NO_CONTENT).into_response(), &outcome)
     });
-    task.await.unwrap_or_else(|e| task_failure(e).into_response())
+    let mut response = task.await.unwrap_or_else(|e| task_failure(e).into_response());
+    // After a 400, even for one old sample, vmagent sends snappy until it restarts. A 409 only ends the request.
+    if is_vm_protocol && response.status() == StatusCode::BAD_REQUEST {
+        *response.status_mut() = StatusCode::CONFLICT;
+    }
+    response.headers_mut().insert(header::ACCEPT_ENCODING, HeaderValue::from_static(ACCEPTED_ENCODINGS));
+    response
+}
+
+/// Older vmagents send zstd only if this request gets the answer `1`. A request with a body is always a write.
+fn is_vm_handshake(request: &Request) -> bool {
+    request.body().is_end_stream() && Params::of_url(request.uri()).get(VM_HANDSHAKE).is_some()
 }
 
 async fn read_and_store(
     app: &App,
     tenant: &TenantId,
-    protocol: WriteProtocol,
     request: Request,
     outcome: &mut WriteOutcome,
 ) -> Result<(), WriteFailure> {
     let (request, body) = request.into_parts();
+    let content_type = header_text(&request.headers, "content-type");
+    let encoding = header_text(&request.headers, "content-encoding");
+    let (protocol, compression) = WriteProtocol::negotiate(content_type, encoding)?;
     let mirror = header_text(&request.headers, MIRROR_HEADER).filter(|_| has_mirror(app, tenant));
     let mut push = Push::begin(app, mirror.map_or(Origin::RemoteWrite, |_| Origin::MutualMirror), tenant, &request)?;
-    let body = match body::read(&request.headers, body, body_limit(app), &mut push.write.permit).await {
+    let body = match body::read(&request.headers, body, app.ingest.max_body_bytes(), &mut push.write.permit).await {
         // As in Prometheus, whose senders do not split a request.
         Err(e) if e.status == StatusCode::PAYLOAD_TOO_LARGE => return Err(WriteFailure::new(Kind::Invalid, e.message)),
         result => result?,
@@ -77,7 +93,7 @@ async fn read_and_store(
         return Err(WriteFailure::with_status(StatusCode::PRECONDITION_FAILED, message));
     }
     let started_at = app.cluster.clock.monotonic();
-    let mut decoded = push.write.decode_remote_write(protocol, &body).await?;
+    let mut decoded = push.write.decode_remote_write(protocol, compression, &body).await?;
     push.store(&mut decoded, started_at, outcome).await?;
     outcome.rejected.kind().map_or(Ok(()), |kind| Err(WriteFailure::new(kind, outcome.rejected.to_string())))
 }
