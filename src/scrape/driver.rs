@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::census::Census;
 use crate::context::Context;
 use crate::internal::PushedPools;
 use crate::job::Job;
@@ -81,6 +82,7 @@ struct Driver {
     is_drill: bool,
     /// What the replicated state should say about this node.
     jobs: ScrapeJobs,
+    census: Census,
     /// Monotonic times.
     next_announcement: Duration,
     next_check: Duration,
@@ -165,7 +167,7 @@ impl Driver {
         now < self.stranded_until
     }
 
-    /// Collects what the node cannot reach, for its next announcement.
+    /// Counts the targets and collects what the node cannot reach, for its next announcement.
     fn survey(&mut self, manager: &Manager) {
         let now = manager.context.clock.monotonic();
         if now < self.next_survey {
@@ -177,6 +179,7 @@ impl Driver {
             return;
         }
         let pools = manager.pools.lock().clone();
+        self.census.update(&manager.context, pools.values().map(Pool::targets));
         for pool in pools.values() {
             self.jobs.stand_ins.extend(&pool.state.lock().stand_ins);
             self.jobs.source_ranks.extend(pool.spec.borrow().lists.iter().filter_map(|live| live.rank()));
@@ -189,6 +192,9 @@ impl Driver {
         let is_draining = meta.nodes.get(&context.me).is_some_and(|node| node.status == NodeStatus::Draining);
         self.jobs.is_leaving =
             has_pools && (is_draining || meta.has_removed(context.me) || *context.signals.is_leaving.borrow());
+        // The replica of meta may lag after a restart, and an announcement without the zone would move most targets.
+        let level = meta.protocol_level().max(context.client.state.read().level);
+        self.jobs.zone = self.census.announcement(level).filter(|_| !self.jobs.digests.is_empty());
         let recorded = context.client.state.read().scrape_jobs.clone();
         if *recorded.get(&context.me).cloned().unwrap_or_default() == self.jobs {
             return true;

@@ -11,7 +11,8 @@
 //! *Flow:*
 //! 1. Each node announces its jobs in the alerting group (`driver`).
 //! 2. One node runs each discovery, and the others copy its list (`list_task`).
-//! 3. Each node relabels the lists (`target_set`) and takes its share of the targets (`members`, `pool`).
+//! 3. Each node relabels the lists (`target_set`) and takes its share of the targets, if possible those of its
+//!    own zone (`members`, `homes`, `pool`).
 //! 4. A task for each target scrapes it at its ticks (`target_task`, `scraper`) and stores the samples (`writer`).
 //!    Small scrapes share their writes (`lane`).
 //!
@@ -33,8 +34,10 @@ pub mod scraper;
 
 // Who scrapes what, and when.
 mod answers;
+mod census;
 mod context;
 mod driver;
+mod homes;
 pub mod internal;
 mod lane;
 mod left_out;

@@ -19,8 +19,9 @@ use tokio::time::sleep;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::context::Context;
+use crate::homes::in_order;
 use crate::list::{List, Transfer};
-use crate::members::{Members, in_order};
+use crate::members::Members;
 use metrolith_env::memory::Need;
 use metrolith_model::cold::ColdSort;
 
@@ -32,6 +33,8 @@ use metrolith_model::NodeId;
 use metrolith_net::discovery::{Source, SourceState};
 
 const COPY_INTERVAL: Duration = Duration::from_secs(1);
+/// Two nodes may learn of a change of a list this far apart.
+pub(crate) const LIST_LAG: Duration = Duration::from_secs(2);
 /// A shorter failure moves no discovery, because the next node would have to list everything anew.
 const FAILURE_PATIENCE: Duration = Duration::from_secs(5);
 /// A source that fails everywhere is tried by no more nodes.

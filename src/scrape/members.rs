@@ -3,17 +3,17 @@
 //! *Invariants:* with a majority, ownership depends only on the replicated state. A node that drains or stops gets
 //! work only if no other node can do it.
 //!
-//! *Not here:* pulses and evictions (`alerting::replicated::liveness`), announcing jobs (`driver`).
+//! *Not here:* pulses and evictions (`alerting::replicated::liveness`), announcing jobs (`driver`), zones
+//! (`homes`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use xxhash_rust::xxh3::xxh3_64;
-
+use crate::homes::Homes;
 use crate::job::Job;
 use crate::target::Target;
 use metrolith_alerting::messages::ScrapeJobs;
-use metrolith_alerting::replicated::owners::{Owners, choose};
+use metrolith_alerting::replicated::owners::Owners;
 use metrolith_alerting::replicated::state::State;
 use metrolith_model::cold::CollectTree;
 use metrolith_model::{NodeId, TenantId};
@@ -56,14 +56,27 @@ impl Members {
         Self([(me, Arc::new(jobs))].into())
     }
 
+    /// Zones count only while all scrapers announce one and have the same settings for the job. Otherwise two nodes
+    /// could give a target different zones, and each would leave it to the other.
+    pub(crate) fn homes(&self, key: &PoolKey) -> Homes {
+        let (scrapers, name) = (self.scrapers(key), key.announced_name());
+        let digest_of = |node: &NodeId| self.0.get(node)?.digests.get(&name);
+        let is_agreed = scrapers.windows(2).all(|pair| digest_of(&pair[0]) == digest_of(&pair[1]));
+        let zone_of = |node: &NodeId| Some((*node, self.0.get(node)?.zone.as_ref()?));
+        match scrapers.iter().map(zone_of).collect::<Option<Vec<_>>>() {
+            Some(zones) if is_agreed => Homes::by_zone(&zones),
+            _ => Homes::spread(scrapers),
+        }
+    }
+
     /// The node that scrapes a target: its home, or the stand-in that its home has found.
-    pub(crate) fn owner_of(&self, target: &Target, scrapers: &[NodeId], me: NodeId) -> Option<NodeId> {
+    pub(crate) fn owner_of(&self, target: &Target, homes: &Homes, me: NodeId) -> Option<NodeId> {
         if target.is_local {
             return Some(me);
         }
-        let home = home_of(target, scrapers)?;
+        let home = homes.of(target)?;
         let stand_in = self.0.get(&home).and_then(|jobs| jobs.stand_ins.get(&target.hash)).map(|node| NodeId(*node));
-        stand_in.filter(|node| scrapers.contains(node)).or(Some(home))
+        stand_in.filter(|node| homes.nodes().contains(node)).or(Some(home))
     }
 
     pub(crate) fn has_stand_in(&self, home: NodeId, targets: &BTreeMap<u64, Arc<Target>>) -> bool {
@@ -105,28 +118,32 @@ impl Members {
     }
 }
 
-/// Hashes the URL, not the identity: while a change of labels or interval reaches one node after the other, both forms
-/// of a target then have one owner, which scrapes exactly one of them.
-pub(crate) fn home_of(target: &Target, scrapers: &[NodeId]) -> Option<NodeId> {
-    choose(xxh3_64(target.url.as_bytes()), scrapers.iter().copied())
-}
-
-/// The home of a target, and then the nodes that would become it one after the other.
-pub(crate) fn homes_of(target: &Target, nodes: Vec<NodeId>) -> impl Iterator<Item = NodeId> + use<> {
-    in_order(xxh3_64(target.url.as_bytes()), nodes)
-}
-
-pub(crate) fn in_order(hash: u64, mut nodes: Vec<NodeId>) -> impl Iterator<Item = NodeId> {
-    std::iter::from_fn(move || {
-        let next = choose(hash, nodes.iter().copied())?;
-        nodes.retain(|node| *node != next);
-        Some(next)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use metrolith_alerting::messages::ScrapeZone;
+    use metrolith_model::Labels;
+    use metrolith_net::discovery::{ADDRESS_LABEL, ZONE_LABEL};
+
+    #[test]
+    fn zones_wait_until_all_scrapers_announce_one_and_agree_on_the_job() {
+        let job = Job::from_yaml("job_name: a").unwrap();
+        let key = PoolKey::of(&job);
+        let node = |digest, zone: Option<&str>| {
+            let zone = zone.map(|name| ScrapeZone { name: name.to_owned(), ..ScrapeZone::default() });
+            Arc::new(ScrapeJobs { digests: [(key.announced_name(), digest)].into(), zone, ..ScrapeJobs::default() })
+        };
+        let homes_beside = |other: Arc<ScrapeJobs>| {
+            let homes = Members([(NodeId(1), node(1, Some("a"))), (NodeId(2), other)].into()).homes(&key);
+            let addresses = (0..20).map(|port| format!("h:{port}"));
+            let found = addresses.map(|address| Labels::from_pairs([(ADDRESS_LABEL, &*address), (ZONE_LABEL, "a")]));
+            let targets = found.map(|labels| Target::new(&job, labels.to_builder()).unwrap().unwrap());
+            BTreeSet::from_iter(targets.map(|target| homes.of(&target).unwrap().0))
+        };
+        assert_eq!(homes_beside(node(1, Some("b"))), [1].into());
+        assert_eq!(homes_beside(node(1, None)), [1, 2].into());
+        assert_eq!(homes_beside(node(2, Some("b"))), [1, 2].into());
+    }
 
     #[test]
     fn a_leaving_node_keeps_only_the_jobs_that_no_other_has() {

@@ -19,7 +19,7 @@ use crate::context::{Connect, Context};
 use crate::job::Job;
 use crate::left_out::{self, LeftOut};
 use crate::list::List;
-use crate::list_task::LiveList;
+use crate::list_task::{LIST_LAG, LiveList};
 use crate::loopback::{is_on_loopback, spans_machines};
 use crate::members::PoolKey;
 use crate::removed::RemovedTargets;
@@ -88,6 +88,7 @@ impl Pool {
             state: Arc::clone(&state),
             connected: None,
             removed: RemovedTargets::default(),
+            rezoned: BTreeSet::new(),
             stand_ins: StandIns::default(),
             tasks: JoinSet::new(),
         };
@@ -131,6 +132,8 @@ struct PoolTask {
     /// The last job for which a client could be built.
     connected: Option<Plan>,
     removed: RemovedTargets,
+    /// The targets whose zone has changed since they were last assigned.
+    rezoned: BTreeSet<u64>,
     stand_ins: StandIns,
     tasks: JoinSet<()>,
 }
@@ -248,6 +251,9 @@ impl PoolTask {
         let old = std::mem::replace(&mut state.targets, Arc::clone(&targets));
         let added = targets.active.values().filter(|target| !old.active.contains_key(&target.hash));
         let next_interval = added.map(|target| target.interval).max().unwrap_or_default();
+        let is_rezoned =
+            |target: &&Arc<Target>| old.active.get(&target.hash).is_some_and(|old| old.zone != target.zone);
+        self.rezoned.extend(targets.active.values().filter(is_rezoned).map(|target| target.hash));
         state.left_out.targets.retain(|target| targets.active.contains_key(&target.hash));
         self.removed.forget_returned(&targets.active);
         for target in old.active.values().filter(|target| !targets.active.contains_key(&target.hash)) {
@@ -260,10 +266,12 @@ impl PoolTask {
         let (context, mut state) = (&self.context, self.state.lock());
         let PoolState { targets, owned, left_out, shortage_at, .. } = &mut *state;
         let members = context.members();
-        let (scrapers, is_halted) = (members.scrapers(&self.key), *context.signals.is_halted.borrow());
-        let is_mine =
-            |target: &Target| !is_halted && members.owner_of(target, &scrapers, context.me) == Some(context.me);
-        owned.retain(|_, owned| is_mine(&owned.target) && !owned.plan.is_closed());
+        let (homes, is_halted) = (members.homes(&self.key), *context.signals.is_halted.borrow());
+        let is_mine = |target: &Target| !is_halted && members.owner_of(target, &homes, context.me) == Some(context.me);
+        owned.retain(|hash, owned| {
+            targets.active.get(hash).is_some_and(|target| is_mine(target)) && !owned.plan.is_closed()
+        });
+        let rezoned = std::mem::take(&mut self.rezoned);
         // Targets fill their memory only as they are scraped, so each retry would give the same room away again.
         let (running, mut refused) = (if left_out.targets.is_empty() { owned.len() } else { 0 }, Vec::new());
         for target in targets.active.values().filter(|target| is_mine(target)) {
@@ -284,6 +292,7 @@ impl PoolTask {
                     target: Arc::clone(target),
                     state: Arc::clone(&state),
                     is_listed,
+                    list_lag: if rezoned.contains(&target.hash) { LIST_LAG } else { Duration::ZERO },
                 };
                 self.tasks.spawn_boxed(task.run(plans));
                 OwnedTarget { target: Arc::clone(target), state, plan }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::context::Context;
+use crate::list_task::LIST_LAG;
 use crate::members::PoolKey;
 use crate::scraper::stale_markers;
 use crate::stored::selector_of;
@@ -27,9 +28,6 @@ use metrolith_ingest::stranded::StrandedHead;
 use metrolith_model::error::Error;
 use metrolith_model::{Batch, TenantId, TimeRange};
 use metrolith_query::rule::{RuleQuery, mark_as_lone, with_rule};
-
-/// Another node may learn of a removal this much later, and scrape until then.
-const LIST_LAG: Duration = Duration::from_secs(2);
 
 /// The other nodes look this much later, because an owner that has just started has never seen the target.
 const OWNER_LEAD_MS: i64 = 3000;
@@ -91,13 +89,11 @@ impl RemovedTargets {
             }
         }
         let Some(since) = context.contact_since() else { return };
-        let (in_contact, scrapers) = (context.clock.monotonic().saturating_sub(since), context.members().scrapers(key));
+        let (in_contact, homes) = (context.clock.monotonic().saturating_sub(since), context.members().homes(key));
         for (removed, attempt) in self.0.values_mut() {
             // If no node has the job any more, all that remember the target look at it.
-            let is_mine = context
-                .members()
-                .owner_of(&removed.target, &scrapers, context.me)
-                .is_none_or(|owner| owner == context.me);
+            let is_mine =
+                context.members().owner_of(&removed.target, &homes, context.me).is_none_or(|owner| owner == context.me);
             let lead_ms = if is_mine { 0 } else { OWNER_LEAD_MS };
             let is_due = overdue_ms(removed, removed.silent_since_ms.load(Ordering::Relaxed)) >= lead_ms;
             if is_due && in_contact >= removed.wait && attempt.as_ref().is_none_or(AbortHandle::is_finished) {

@@ -56,7 +56,8 @@ pub(crate) fn report(context: &Context, pools: &[(PoolKey, Pool)], request: &Rep
 }
 
 fn describe(context: &Context, (key, pool): (&PoolKey, &Pool), lists_active: bool, lists_dropped: bool) -> proto::Pool {
-    let (targets, scrapers) = (pool.targets(), context.members().scrapers(key));
+    let (targets, members) = (pool.targets(), context.members());
+    let homes = members.homes(key);
     let mut described = proto::Pool {
         name: key.name.clone(),
         dropped_count: targets.outcomes().filter(|outcome| matches!(outcome, Ok(None))).count() as u64,
@@ -81,7 +82,7 @@ fn describe(context: &Context, (key, pool): (&PoolKey, &Pool), lists_active: boo
                     url: target.url.clone(),
                     interval_ms: target.interval.as_millis() as u64,
                     timeout_ms: target.timeout.as_millis() as u64,
-                    owner: context.members().owner_of(target, &scrapers, context.me).map(|node| node.0),
+                    owner: members.owner_of(&targets.active[&target.hash], &homes, context.me).map(|node| node.0),
                 }),
                 Ok(None) if lists_dropped && (max_dropped == 0 || described.dropped.len() < max_dropped) => {
                     described.dropped.push(discovered(labels));

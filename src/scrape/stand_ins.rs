@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use crate::context::Context;
-use crate::members::{PoolKey, home_of, homes_of};
+use crate::members::PoolKey;
 use crate::target::Target;
 use crate::target_task::Plan;
 use metrolith_formats::proto::scrape::{ProbeReply, ProbeRequest, request};
@@ -51,23 +51,26 @@ impl StandIns {
         active: &BTreeMap<u64, Arc<Target>>,
         unanswered: &BTreeMap<u64, Arc<Target>>,
     ) -> BTreeMap<u64, u64> {
-        let (now, scrapers) = (context.clock.monotonic(), context.members().scrapers(key));
+        let (now, homes) = (context.clock.monotonic(), context.members().homes(key));
         self.collect(context.me, now);
         for (hash, target) in unanswered {
             let new = || Unreached { target: Arc::clone(target), stand_in: None, due: now, pause: Duration::ZERO };
             self.targets.entry(*hash).or_insert_with(new);
         }
         self.targets.retain(|hash, known| {
-            let is_unreached = known.stand_in.map_or(unanswered.contains_key(hash), |node| scrapers.contains(&node));
-            is_unreached && active.contains_key(hash) && home_of(&known.target, &scrapers) == Some(context.me)
+            let Some(target) = active.get(hash) else { return false };
+            // Its zone may have changed.
+            known.target = Arc::clone(target);
+            let is_unreached =
+                known.stand_in.map_or(unanswered.contains_key(hash), |node| homes.nodes().contains(&node));
+            is_unreached && homes.of(target) == Some(context.me)
         });
         let mut due = Vec::from_iter(self.targets.values_mut().filter(|known| known.due <= now));
         due.cold_sort_by_key(|known| (known.stand_in.is_some(), known.due));
         for known in due.into_iter().take(MAX_SEARCHES.saturating_sub(self.searches.len())) {
             known.due = Duration::MAX;
             // Without a stand-in, this node's own scrapes tell whether it reaches the target.
-            let nodes =
-                homes_of(&known.target, scrapers.clone()).take(CANDIDATES).skip(usize::from(known.stand_in.is_none()));
+            let nodes = homes.candidates(&known.target).take(CANDIDATES).skip(usize::from(known.stand_in.is_none()));
             self.searches.spawn(search(Arc::clone(context), plan.clone(), Arc::clone(&known.target), nodes.collect()));
         }
         self.targets.iter().filter_map(|(hash, known)| Some((*hash, known.stand_in?.0))).collect_tree()

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -17,7 +18,7 @@ use metrolith_config::http::{within, without_login};
 use metrolith_config::scrape::validate_timeout;
 use metrolith_config::value::SettingValue;
 use metrolith_model::{Labels, LabelsBuilder};
-use metrolith_net::discovery::ADDRESS_LABEL;
+use metrolith_net::discovery::{ADDRESS_LABEL, ZONE_LABEL, take_zone};
 
 // What is escaped in each part of a URL, as by Go's `net/url`.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -43,15 +44,20 @@ pub struct Target {
     /// No other node has this target.
     pub is_local: bool,
     pub honors_labels: bool,
+    /// No part of its identity, so it can change while the target runs.
+    pub zone: Option<Arc<str>>,
 }
 
 impl Target {
     /// Returns `None` if relabelling drops the target.
-    pub fn new(job: &Job, from_source: LabelsBuilder) -> Result<Option<Self>, String> {
-        relabel(job, from_source).map(|labels| Self::from_relabelled(job, &labels)).transpose()
+    pub fn new(job: &Job, mut from_source: LabelsBuilder) -> Result<Option<Self>, String> {
+        let discovered_zone = take_zone(&mut from_source);
+        let Some(mut labels) = relabel(job, from_source) else { return Ok(None) };
+        let zone = Some(labels.get(ZONE_LABEL)).filter(|zone| !zone.is_empty()).map(Arc::from).or(discovered_zone);
+        Self::from_relabelled(job, &without_meta(&mut labels), zone).map(Some)
     }
 
-    fn from_relabelled(job: &Job, labels: &Labels) -> Result<Self, String> {
+    fn from_relabelled(job: &Job, labels: &Labels, zone: Option<Arc<str>>) -> Result<Self, String> {
         let url = url(job, labels)?;
         let (interval, timeout) = (duration(labels, job::INTERVAL)?, duration(labels, job::TIMEOUT)?);
         validate_timeout(timeout, interval)?;
@@ -68,11 +74,12 @@ impl Target {
             unix_socket: Some(labels.get("__unix_socket__")).filter(|path| !path.is_empty()).map(PathBuf::from),
             is_local: job.node.is_some(),
             honors_labels: job.config.honor_labels,
+            zone,
         })
     }
 }
 
-fn relabel(job: &Job, mut labels: LabelsBuilder) -> Option<Labels> {
+fn relabel(job: &Job, mut labels: LabelsBuilder) -> Option<LabelsBuilder> {
     job.add_default_labels(&mut labels);
     if !job.target_relabeller.apply(&mut labels) {
         return None;
@@ -84,7 +91,11 @@ fn relabel(job: &Job, mut labels: LabelsBuilder) -> Option<Labels> {
     if let Some(node) = &job.node {
         labels.set("node", node);
     }
-    Some(labels.retain(|name| !name.starts_with("__meta_")).build())
+    Some(labels)
+}
+
+fn without_meta(labels: &mut LabelsBuilder) -> Labels {
+    labels.retain(|name| !name.starts_with("__meta_")).build()
 }
 
 /// Each part is escaped, so that a label from a pod's annotation cannot change another part.
@@ -178,7 +189,7 @@ mod tests {
                 Ok(Some(target)) => {
                     assert_eq!(case["result"]["url"], target.url, "{case}");
                     assert_eq!(target.labels, expected("labels"), "{case}");
-                    assert_eq!(relabel(&job, found), Some(expected("all_labels")), "{case}");
+                    assert_eq!(without_meta(&mut relabel(&job, found).unwrap()), expected("all_labels"), "{case}");
                 }
                 Ok(None) => assert_eq!(case["result"]["dropped"], true, "{case}"),
                 Err(error) => assert!(case["error"].is_string(), "{case}: {error}"),
@@ -193,6 +204,26 @@ mod tests {
         assert_ne!(target("job_name: a", ("__tmp_x", "1")).hash, hash);
         assert_ne!(target("job_name: b", ("job", "a")).hash, hash);
         assert_ne!(target("{job_name: a, tenant: t}", ("__meta_x", "1")).hash, hash);
+    }
+
+    #[test]
+    fn the_zone_comes_from_discovery_or_relabelling_and_changes_no_series() {
+        let zone_of = |job, label| target(job, (label, "z")).zone;
+        assert_eq!(zone_of("job_name: a", "zone"), None);
+        for label in [
+            ZONE_LABEL,
+            "__meta_kubernetes_endpointslice_endpoint_zone",
+            "__meta_kubernetes_node_label_topology_kubernetes_io_zone",
+            "__meta_kubernetes_pod_label_topology_kubernetes_io_zone",
+            "__meta_ec2_availability_zone",
+        ] {
+            let dropping = "{job_name: a, relabel_configs: [{action: labeldrop, regex: '__meta_.*'}]}";
+            assert_eq!(zone_of(dropping, label), Some("z".into()), "{label}");
+        }
+        let setting = "{job_name: a, relabel_configs: [{target_label: __meta_metrolith_zone, replacement: own}]}";
+        assert_eq!(zone_of(setting, "__meta_ec2_availability_zone"), Some("own".into()));
+        let mapping = "{job_name: a, relabel_configs: [{action: labelmap, regex: '__meta_(.+)'}]}";
+        assert_eq!(target(mapping, (ZONE_LABEL, "z")).hash, target(mapping, (ZONE_LABEL, "")).hash);
     }
 
     #[test]

@@ -25,11 +25,13 @@ pub(crate) struct TargetSet {
     pub groups: BTreeMap<u64, (TargetGroup, Arc<[Outcome]>)>,
     /// By their hashes.
     pub active: BTreeMap<u64, Arc<Target>>,
+    /// The number of active targets in each zone.
+    pub by_zone: BTreeMap<Arc<str>, u64>,
 }
 
 impl TargetSet {
     pub(crate) fn empty(job: Arc<Job>) -> Self {
-        Self { job, groups: BTreeMap::new(), active: BTreeMap::new() }
+        Self { job, groups: BTreeMap::new(), active: BTreeMap::new(), by_zone: BTreeMap::new() }
     }
 
     /// Fails as a whole, because the targets that it left out would count as removed.
@@ -57,8 +59,17 @@ impl TargetSet {
                     outcomes.into()
                 }
             };
-            set.active.extend(outcomes.iter().flatten().flatten().map(|target| (target.hash, Arc::clone(target))));
+            for target in outcomes.iter().flatten().flatten() {
+                let active = set.active.entry(target.hash).or_insert_with(|| Arc::clone(target));
+                // Several groups may list it, and their order changes with their content.
+                if target.zone > active.zone {
+                    *active = Arc::clone(target);
+                }
+            }
             set.groups.insert(*hash, (group.clone(), outcomes));
+        }
+        for zone in set.active.values().filter_map(|target| target.zone.as_ref()) {
+            *set.by_zone.entry(Arc::clone(zone)).or_default() += 1;
         }
         Ok(set)
     }

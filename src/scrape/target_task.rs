@@ -50,6 +50,8 @@ pub(crate) struct TargetTask {
     pub target: Arc<Target>,
     pub state: Arc<Mutex<TargetState>>,
     pub is_listed: Box<IsListed>,
+    /// Adds to the skew of a move that follows from a list, and not from the replicated state.
+    pub list_lag: Duration,
 }
 
 impl TargetTask {
@@ -77,7 +79,8 @@ impl TargetTask {
         // After a restart every target is new. A few are no flood, and must not wait for one of pushed samples to end.
         scraper.first_need = context.memory().need_of(context.metrics.targets.get() as usize * TARGET_BYTES);
         let (ticks, max_delay_ms) = (Ticks::of(target), target.timeout.as_millis() as i64 / 2);
-        let apart_ms = MOVE_SKEW_MS + context.client.meta.peers.timing().commit_time().as_millis() as i64;
+        let apart_ms =
+            MOVE_SKEW_MS + (context.client.meta.peers.timing().commit_time() + self.list_lag).as_millis() as i64;
         let (moved_ms, skew_ms) = (context.clock.now_ms(), if context.is_alone() { 0 } else { apart_ms });
         let mut tick = ticks.after(moved_ms - skew_ms.min(max_delay_ms));
         while !*is_halted.borrow_and_update() {

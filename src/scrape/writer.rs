@@ -25,8 +25,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::sleep;
 
 use crate::context::Context;
+use crate::homes::Homes;
 use crate::lane::Combined;
-use crate::members::homes_of;
 use crate::old_samples::OldSamples;
 use crate::pending::{Pending, Start};
 use crate::refusals::{is_refusal, limit_of, report_of, store_report};
@@ -267,7 +267,8 @@ impl<'a> Writer<'a> {
         }
         let (context, clock) = (self.context, &self.context.clock);
         let nodes = context.client.state.read().scrape_jobs.keys().copied().collect();
-        let turn = homes_of(self.target, nodes).take(STRANDED_TURNS.0).take_while(|node| *node != context.me).count();
+        let order = Homes::spread(nodes).candidates(self.target);
+        let turn = order.take(STRANDED_TURNS.0).take_while(|node| *node != context.me).count();
         sleep((contact_since + turn as u32 * STRANDED_TURNS.1).saturating_sub(clock.monotonic())).await;
         // A node that started alone had only its own clock.
         let began_ms = |start: &Start| clock.now_ms() - clock.monotonic().saturating_sub(start.at).as_millis() as i64;

@@ -126,4 +126,9 @@ scenarios! {
         an_imported_value_is_not_replaced_while_the_bucket_is_away
         a_node_that_missed_a_flush_rejects_conflicts_with_it
     }
+    zone_tests {
+        targets_leave_their_zone_with_its_last_node_and_return_with_it
+        targets_that_change_their_zone_miss_no_scrape
+        a_crowded_zone_shares_its_targets_and_more_of_them_without_memory
+    }
 }

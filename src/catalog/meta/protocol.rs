@@ -67,6 +67,9 @@ pub const SPREADS: u32 = 15;
 /// The alerting group may hold AlertmanagerConfig objects.
 pub const ALERTMANAGER_OBJECTS: u32 = 15;
 
+/// Nodes announce their zone with their scrape jobs, and a target is scraped from its own zone.
+pub const SCRAPES_BY_ZONE: u32 = 15;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

@@ -6,7 +6,7 @@
 //!
 //! *Invariants:*
 //! - A part that fails, or does not fit into memory, keeps its last targets.
-//! - Labels have the names that Prometheus gives them.
+//! - Labels have the names that Prometheus gives them, except [`ZONE_LABEL`].
 //! - Equal sources share one task, which runs only while somebody subscribes. A static list needs none.
 //!
 //! *Not here:* relabelling targets (`relabel`), which node runs a source and what to do with a target (the caller).
@@ -40,7 +40,7 @@ use metrolith_env::memory::Memory;
 use shared::{SharedTasks, Subscription};
 pub use source::SourceState;
 use source::{Metrics, Publisher};
-pub use target::{ADDRESS_LABEL, TargetGroup};
+pub use target::{ADDRESS_LABEL, TargetGroup, ZONE_LABEL, take_zone};
 
 /// The pause after a source could not start, as when a certificate is missing.
 const RESTART_PAUSE: Duration = Duration::from_secs(5);

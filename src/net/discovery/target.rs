@@ -8,6 +8,18 @@ use metrolith_model::{Labels, LabelsBuilder};
 /// The label with a target's `host:port`.
 pub const ADDRESS_LABEL: &str = "__address__";
 
+/// The zone of a target, where no label of Prometheus tells it.
+pub const ZONE_LABEL: &str = "__meta_metrolith_zone";
+
+/// The first of these that a target has is its zone.
+const ZONE_LABELS: [&str; 5] = [
+    ZONE_LABEL,
+    "__meta_kubernetes_endpointslice_endpoint_zone",
+    "__meta_kubernetes_node_label_topology_kubernetes_io_zone",
+    "__meta_kubernetes_pod_label_topology_kubernetes_io_zone",
+    "__meta_ec2_availability_zone",
+];
+
 /// The groups of one source, by keys that are the same on every node that runs it.
 pub(crate) type Groups = BTreeMap<Arc<str>, TargetGroup>;
 
@@ -29,6 +41,14 @@ impl TargetGroup {
             labels
         })
     }
+}
+
+/// Returns the zone of a discovered target. Removes [`ZONE_LABEL`], so that a `labelmap` rule makes the same series as
+/// in Prometheus.
+pub fn take_zone(labels: &mut LabelsBuilder) -> Option<Arc<str>> {
+    let zone = ZONE_LABELS.iter().map(|name| labels.get(name)).find(|zone| !zone.is_empty()).map(Arc::from);
+    labels.remove(ZONE_LABEL);
+    zone
 }
 
 pub(super) fn host_and_port(host: &str, port: impl std::fmt::Display) -> String {

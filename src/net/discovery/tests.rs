@@ -47,6 +47,8 @@ impl Server {
             sender.send((format!("{} {:?}", request.uri(), request.headers()), respond)).ok();
             response.map(Result::unwrap_or_default)
         });
+        // As for an account with rights in some namespaces only.
+        let router = router.route("/api/v1/nodes", axum::routing::get(async || axum::http::StatusCode::FORBIDDEN));
         spawn(async move { axum::serve(listener, router).await.unwrap() });
         Self { url, requests }
     }

@@ -13,7 +13,7 @@ use metrolith_env::memory::{Memory, Resident};
 
 /// The resident memory of every node.
 #[derive(Debug, Default)]
-struct Used(AtomicUsize);
+pub(super) struct Used(pub(super) AtomicUsize);
 
 impl Resident for Used {
     fn bytes(&self) -> usize {

@@ -58,6 +58,7 @@ mod trace;
 mod workload;
 mod world;
 pub mod write_tests;
+pub mod zone_tests;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,7 +5,7 @@
 //!
 //! *Invariants:* the only faults are those that a test injects.
 //!
-//! *Not here:* the tests (`scrape_tests`, `lone_tests`, `memory_tests`).
+//! *Not here:* the tests (`scrape_tests`, `lone_tests`, `memory_tests`, `zone_tests`).
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -109,6 +109,11 @@ impl Cluster {
     }
 
     pub(super) async fn within(memory: Memory) -> Self {
+        Self::in_zones(0, memory).await
+    }
+
+    /// Node `n` is in the zone `z{n % zones}`.
+    pub(super) async fn in_zones(zones: u64, memory: Memory) -> Self {
         let seed = (0..100).find(|seed| has_compared_clocks(*seed)).unwrap();
         rng::seed_thread(seed);
         let outside = Arc::new(Mutex::new(Outside { file: "scrape_configs: []".into(), ..Outside::default() }));
@@ -123,6 +128,7 @@ impl Cluster {
         let settings = Arc::get_mut(&mut world).unwrap();
         settings.config = LiveConfig::within(memory, load(), Box::new(move || Ok(load())), Box::new(|_| {}));
         settings.has_expiring_client = false;
+        settings.zones = zones;
         settings.start_more = Some(Box::new(move |port, components, ruler, tasks| {
             let fetch: Arc<dyn Fetch> = Arc::new(SimFetch(port.clone(), Arc::clone(&for_nodes)));
             let connect = move |_: &Job| Ok::<_, String>(Arc::clone(&fetch));

@@ -130,6 +130,7 @@ async fn all_roles_have_the_labels_of_prometheus_and_follow_changes() {
     jobs.extend([
         cluster.job("owners", "admin", json!({"role": "pod", "attach_metadata": owners})),
         cluster.job("selected", "admin", json!({"role": "pod", "selectors": [selector]})),
+        cluster.job("zoned", "admin", json!({"role": "endpoints", "namespaces": shop})),
         cluster.job("guest", "guest", json!({"role": "pod", "namespaces": {"names": ["shop", "default"]}})),
     ]);
     let node = start_node(cluster.dir.path(), &json!({"scrape_configs": jobs})).await;
@@ -150,6 +151,12 @@ async fn all_roles_have_the_labels_of_prometheus_and_follow_changes() {
     await_text(api, "/api/v1/targets", "/namespaces/default/pods: answered 403").await;
     let binding = json!({"subjects": [{"kind": "User", "name": "guest"}]});
     cluster.patch("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/pods", binding).await;
+
+    // These jobs attach no node labels. The guest may not list nodes, and that fails none of its sources.
+    cluster.patch("/api/v1/nodes/n1", json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "z1"}}})).await;
+    for job in ["owners", "zoned"] {
+        await_values(api, job, "zone", &["z1"]).await;
+    }
 
     let change = json!({"metadata": {"labels": {"tier": "back"}}});
     let related = [

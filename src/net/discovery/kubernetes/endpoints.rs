@@ -81,6 +81,7 @@ fn backend<'a>(endpoint: &Endpoint, view: &mut View<'a>) -> (MetaLabels, Option<
     if let Some(node) = view.get(Kind::Node, "", node_name) {
         labels.object("node", node);
     }
+    labels.zone_of_node(node_name, view);
     let pod = if target.kind == "Pod" { view.get(Kind::Pod, &target.namespace, &target.name) } else { None };
     if let Some(pod) = pod {
         labels.pod(pod, view);

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use super::object::{Container, Kind, Object, Port};
+use super::object::{Container, Kind, NODE_ZONE_LABEL, Object, Port};
 use super::view::View;
-use crate::discovery::target::{ADDRESS_LABEL, host_and_port, meta_label};
+use crate::discovery::target::{ADDRESS_LABEL, ZONE_LABEL, host_and_port, meta_label};
 use metrolith_model::{Labels, LabelsBuilder};
 
 #[derive(Clone, Default)]
@@ -48,6 +48,15 @@ impl MetaLabels {
         self.set("namespace", name)
     }
 
+    pub(super) fn zone_of_node(&mut self, name: &str, view: &mut View<'_>) -> &mut Self {
+        if let Some(zone) =
+            view.get(Kind::ZonedNode, "", name).and_then(|node| node.metadata.labels.get(NODE_ZONE_LABEL))
+        {
+            self.0.set(ZONE_LABEL, zone);
+        }
+        self
+    }
+
     pub(super) fn pod(&mut self, pod: &Object, view: &mut View<'_>) -> &mut Self {
         let ready = pod.status.conditions.iter().find(|condition| condition.r#type == "Ready");
         self.object("pod", pod)
@@ -56,7 +65,8 @@ impl MetaLabels {
             .set("pod_phase", &pod.status.phase)
             .set("pod_node_name", &pod.spec.node_name)
             .set("pod_host_ip", &pod.status.host_ip)
-            .set("pod_uid", &pod.metadata.uid);
+            .set("pod_uid", &pod.metadata.uid)
+            .zone_of_node(&pod.spec.node_name, view);
         let Some(controller) = pod.controller() else { return self };
         self.set("pod_controller_kind", &controller.kind).set("pod_controller_name", &controller.name);
         let (kind, owner_kind, label) = match controller.kind.as_str() {

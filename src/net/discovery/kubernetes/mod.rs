@@ -7,7 +7,8 @@
 //!    (`view`) is as before.
 //!
 //! *Invariants:* sources share the watches with equal server, credentials, kind, namespace and selectors. A namespace
-//! has targets only once all its watches have listed, so that no target starts with half of its labels.
+//! has targets only once all its watches have listed, so that no target starts with half of its labels. The watch for
+//! zones may fail instead, because Prometheus needs no right for it.
 //!
 //! *Not here:* the settings (`config::discovery`).
 
@@ -26,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use prometheus_client::metrics::counter::Counter;
 
 use super::shared::{SharedTasks, Subscription};
 use super::source::{MIN_INTERVAL, Publisher, SourceState, blocking};
@@ -34,7 +36,7 @@ use client::Server;
 use metrolith_config::discovery::{KubernetesConfig, KubernetesRole};
 use metrolith_env::memory::{Memory, Need};
 use metrolith_model::cold::ColdSort;
-use object::{Kind, Object};
+use object::{Kind, NODE_ZONE_LABEL, Object};
 use view::{Reads, Stores, View};
 use watch::{Store, Watch};
 
@@ -54,12 +56,11 @@ pub(super) async fn run(config: &KubernetesConfig, watches: &Watches, publisher:
     for namespace in &names {
         let namespace = if config.watches_all { "" } else { namespace };
         for &kind in &kinds {
-            let selector = config.selectors.iter().find(|selector| Kind::from(selector.role) == kind).cloned();
-            let selectors = selector.map(|selector| [selector.label, selector.field]).unwrap_or_default();
-            let watch = Watch { server: server.clone(), path: kind.path(namespace), selectors };
-            subscriptions.push(watches.0.subscribe(&watch, |store| {
-                watch.clone().run(store, publisher.failures.clone(), publisher.memory.clone()).boxed()
-            }));
+            let watch =
+                Watch { server: server.clone(), path: kind.path(namespace), selectors: selectors(config, kind) };
+            let failures = if kind == Kind::ZonedNode { Counter::default() } else { publisher.failures.clone() };
+            let run = |store| watch.clone().run(store, failures, publisher.memory.clone()).boxed();
+            subscriptions.push(watches.0.subscribe(&watch, run));
         }
     }
     let mut builder = Builder {
@@ -67,6 +68,7 @@ pub(super) async fn run(config: &KubernetesConfig, watches: &Watches, publisher:
         role,
         names,
         lacks_memory: false,
+        lacks_zones: false,
         built: BTreeMap::new(),
         memory: publisher.memory.clone(),
     };
@@ -98,8 +100,23 @@ fn watched_kinds(config: &KubernetesConfig, role: KubernetesRole) -> Vec<Kind> {
         (Kind::Namespace, role != KubernetesRole::Node && attach.namespace),
         (Kind::ReplicaSet, has_pods && attach.deployment),
         (Kind::Job, has_pods && attach.cronjob),
+        // An EndpointSlice has the zones itself.
+        (Kind::ZonedNode, has_pods && !attach.node && role != KubernetesRole::EndpointSlice),
     ];
     kinds.into_iter().filter_map(|(kind, is_needed)| is_needed.then_some(kind)).collect()
+}
+
+fn selectors(config: &KubernetesConfig, kind: Kind) -> [String; 2] {
+    if kind == Kind::ZonedNode {
+        return [NODE_ZONE_LABEL.to_owned(), String::new()];
+    }
+    let selector = config.selectors.iter().find(|selector| Kind::from(selector.role) == kind).cloned();
+    selector.map(|selector| [selector.label, selector.field]).unwrap_or_default()
+}
+
+/// Targets wait for the first answer about zones, or most of them would move to another node right after it.
+fn is_listed(stores: &Stores) -> bool {
+    stores.iter().all(|(kind, store)| store.is_listed || (*kind == Kind::ZonedNode && store.error.is_some()))
 }
 
 /// The empty name stands for all.
@@ -121,6 +138,8 @@ async fn namespaces(config: &KubernetesConfig, role: KubernetesRole) -> Result<V
 struct Builder {
     /// The last build has left objects out.
     lacks_memory: bool,
+    /// The watch for zones had failed at the last build.
+    lacks_zones: bool,
     memory: Memory,
     config: KubernetesConfig,
     role: KubernetesRole,
@@ -133,7 +152,6 @@ impl Builder {
     fn build(&mut self, namespaces: &[Stores]) -> SourceState {
         let (mut before, kind) = (std::mem::take(&mut self.built), Kind::from(self.role));
         let mut room = Ok(());
-        let is_listed = |stores: &Stores| stores.values().all(|store| store.is_listed);
         for (stores, name) in namespaces.iter().zip(&self.names).filter(|(stores, _)| is_listed(stores)) {
             let prefix = if name.is_empty() { "".into() } else { object::key(name, "") };
             for (key, _) in
@@ -156,15 +174,27 @@ impl Builder {
             }
         }
         self.lacks_memory = room.is_err();
+        self.log_missing_zones(namespaces);
         SourceState {
             files: 0,
             groups: self.built.iter().map(|(key, (group, _))| (Arc::clone(key), group.clone())).collect(),
             is_complete: room.is_ok() && namespaces.iter().all(is_listed),
             error: namespaces
                 .iter()
-                .flat_map(Stores::values)
-                .find_map(|store| store.error.clone())
+                .flatten()
+                .find_map(|(kind, store)| store.error.clone().filter(|_| *kind != Kind::ZonedNode))
                 .or(room.err().map(String::from)),
         }
+    }
+
+    fn log_missing_zones(&mut self, namespaces: &[Stores]) {
+        let error = namespaces.first().and_then(|stores| stores.get(&Kind::ZonedNode)?.error.as_ref());
+        if let Some(error) = error.filter(|_| !self.lacks_zones) {
+            tracing::info!(
+                error,
+                "cannot read the zones of Kubernetes nodes, so pods may be scraped from another zone"
+            );
+        }
+        self.lacks_zones = error.is_some();
     }
 }

@@ -16,6 +16,8 @@ use crate::discovery::source::PARTIAL_EXPANSION;
 use metrolith_config::de::or_default;
 use metrolith_config::discovery::KubernetesRole;
 
+pub(super) const NODE_ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Node,
@@ -27,6 +29,8 @@ pub(super) enum Kind {
     Namespace,
     ReplicaSet,
     Job,
+    /// The Nodes that have a zone. A source reads nothing else of them, and works without the right to list them.
+    ZonedNode,
 }
 
 impl From<KubernetesRole> for Kind {
@@ -46,7 +50,7 @@ impl Kind {
     /// The path of the collection. The empty namespace stands for all.
     pub(super) fn path(self, namespace: &str) -> String {
         let (api, plural) = match self {
-            Self::Node => return "/api/v1/nodes".into(),
+            Self::Node | Self::ZonedNode => return "/api/v1/nodes".into(),
             Self::Namespace => return "/api/v1/namespaces".into(),
             Self::Pod => ("/api/v1", "pods"),
             Self::Service => ("/api/v1", "services"),
