@@ -23,6 +23,7 @@ import sys
 import tempfile
 import time
 import urllib.request
+from collections.abc import Callable
 
 import history_cost
 import peers
@@ -76,8 +77,9 @@ def run_query(url: str, query: str, ranged: bool, start: int, end: int) -> None:
 
 
 class Cluster:
-    def __init__(self, directory: str, nodes: int, program: str = peers.METROLITH) -> None:
-        self.program = program
+    def __init__(self, directory: str, nodes: int, program: str = peers.METROLITH, flags: Callable[[int], list[str]] = lambda _: []) -> None:
+        """`flags` gives further flags for the node of each number."""
+        self.program, self.flags = program, flags
         self.children: list[subprocess.Popen[bytes]] = []
         self.urls: list[str] = []
         self.peer_ports: list[int] = []
@@ -94,7 +96,7 @@ class Cluster:
             command = [self.program, "serve", "--data-dir", f"{directory}/{n}", "--node-name", f"n{n}"]
             command += ["--http", f"127.0.0.1:{port}", "--grpc", f"127.0.0.1:{grpc}", "--shards", SHARDS]
             command += ["--bucket", f"file://{directory}/bucket", "--self-monitoring-enabled", "false"]
-            command += ["--enable-admin-api", "true"]
+            command += ["--enable-admin-api", "true", *self.flags(n)]
             command += ["--join", first] if first else []
             first = first or f"127.0.0.1:{grpc}"
             log = f"{directory}/{n}.log"

@@ -24,6 +24,7 @@ storage_cost        bytes per sample of real scrapes over four weeks, compared w
 tenant_cost         the flush and the memory of 2,000 small tenants: TENANTS
 catalog_cost        the takeover of a bucket with 100,000 blocks, and the memory of their catalog: BLOCKS
 cluster_cost        CPU time of three nodes compared with one, for the same writes and queries: NODES, SERIES, SHARDS, PAIRS
+zone_traffic        bytes between three zones for each sample written, scraped and queried: NODES, SERIES, PARTS
 request_cost        CPU time of small requests, idleness, old samples and a restart, beside VictoriaMetrics: PARTS, SERIES
 idle_cost           CPU time of a cluster with a thousand quiesced shards, and the latency of the first write: NODES, SHARDS
 capacity            a node with three million series and a cluster with one, through a flush and a compaction: PARTS, SERIES
@@ -49,6 +50,6 @@ case $name in
   history_cost) export PEERS=${PEERS-} ;;
   churn_cost) export PEERS=${PEERS-victoria-metrics} ;;
 esac
-./scripts/tools.sh benchmarks
+./scripts/tools.sh
 [ -n "${METROLITH:-}${METROLITH_BIN:-}${METROLITH_BINS:-}" ] || cargo build --release --locked --bin metrolith
 exec target/tools/venv/bin/python "benches/peers/$name.py"
