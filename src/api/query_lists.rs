@@ -15,20 +15,35 @@ use serde_json::{Value, json};
 use metrolith_model::cold::ColdSort;
 use metrolith_model::{StepGrid, TenantId};
 use metrolith_promql::exec::Times;
+use metrolith_query::stats::daily_load::LoadChanges;
 use metrolith_query::stats::metric_use::Changes;
-use metrolith_query::stats::top::{Figure, QueryHistory, QueryTotals};
-use metrolith_query::{ActiveQuery, Queries, QueryId};
+use metrolith_query::stats::top::{CallerTotals, Figure, MAX_CALLERS, QueryHistory, QueryTotals};
+use metrolith_query::{ActiveQuery, Origin, Queries, QueryId};
 
 /// The most finished queries in an answer.
 pub(crate) const MAX_FINISHED: usize = 1000;
 pub(crate) const USES_PER_PAGE: usize = 400;
+pub(crate) const LOADS_PER_PAGE: usize = 5000;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Question {
     Running,
-    Finished { since_ms: i64, sort: Figure },
-    Cancel { id: String },
-    Uses { own: Changes, after: u64 },
+    Finished {
+        since_ms: i64,
+        sort: Figure,
+    },
+    Cancel {
+        id: String,
+    },
+    Uses {
+        own: Changes,
+        after: u64,
+        #[serde(default)]
+        own_loads: LoadChanges,
+        /// `None` from a node that keeps no daily load.
+        #[serde(default)]
+        loads_after: Option<u64>,
+    },
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -44,9 +59,10 @@ pub(crate) struct Answer {
     pub is_complete: bool,
     /// The process that answers, and its changes to the use of metrics.
     pub uses: (i64, Changes),
+    pub loads: LoadChanges,
 }
 
-/// The runs of one query. Caller and range are those of the last run.
+/// The runs of one query. Sender and range are those of the last run.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Finished {
@@ -62,11 +78,45 @@ pub(crate) struct Finished {
     samples: u64,
     bucket_bytes: u64,
     last_run: f64,
-    caller: Option<Arc<str>>,
+    #[serde(flatten)]
+    last_sender: Sender,
     start: Option<f64>,
     end: Option<f64>,
     step: Option<f64>,
     last_error: Option<Arc<str>>,
+    /// The most expensive first.
+    #[serde(default)]
+    callers: Vec<CallerRuns>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Sender {
+    caller: Option<Arc<str>>,
+    dashboard: Option<Arc<str>>,
+    panel: Option<Arc<str>>,
+}
+
+/// The runs of one query by one sender.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CallerRuns {
+    #[serde(flatten)]
+    sender: Sender,
+    count: u64,
+    total_seconds: f64,
+}
+
+impl Sender {
+    fn of(origin: &Origin) -> Self {
+        Self { caller: origin.caller.clone(), dashboard: origin.dashboard.clone(), panel: origin.panel.clone() }
+    }
+}
+
+impl CallerRuns {
+    fn of(totals: &CallerTotals) -> Self {
+        Self { sender: Sender::of(&totals.origin), count: totals.count, total_seconds: totals.total_time.as_secs_f64() }
+    }
 }
 
 impl Finished {
@@ -85,11 +135,12 @@ impl Finished {
             samples: totals.samples,
             bucket_bytes: totals.bucket_bytes,
             last_run: seconds(totals.last_run_ms),
-            caller: totals.last_caller,
+            last_sender: Sender::of(&totals.last_origin),
             start,
             end,
             step,
             last_error: totals.last_error,
+            callers: totals.callers.iter().map(CallerRuns::of).collect(),
         }
     }
 
@@ -104,6 +155,10 @@ impl Finished {
             }
             is_same
         });
+        for query in all.iter_mut() {
+            query.callers.cold_sort_by(|a, b| b.total_seconds.total_cmp(&a.total_seconds));
+            query.callers.truncate(MAX_CALLERS);
+        }
         all.cold_sort_by(|a, b| {
             b.figure(sort).total_cmp(&a.figure(sort)).then(b.total_seconds.total_cmp(&a.total_seconds))
         });
@@ -122,6 +177,15 @@ impl Finished {
         self.samples += earlier.samples;
         self.bucket_bytes += earlier.bucket_bytes;
         self.last_error = self.last_error.take().or_else(|| earlier.last_error.clone());
+        for runs in &earlier.callers {
+            match self.callers.iter_mut().find(|known| known.sender == runs.sender) {
+                Some(known) => {
+                    known.count += runs.count;
+                    known.total_seconds += runs.total_seconds;
+                }
+                None => self.callers.push(runs.clone()),
+            }
+        }
     }
 
     fn figure(&self, figure: Figure) -> f64 {
@@ -150,10 +214,13 @@ pub(crate) fn answer(queries: &Queries, tenant: Option<&TenantId>, question: &Qu
             let (total, finished) = (all.len(), all.into_iter().take(MAX_FINISHED).map(Finished::of).collect());
             return Answer { finished, total, start_ms, is_complete, ..Answer::default() };
         }
-        Question::Uses { own, after } => {
+        Question::Uses { own, after, own_loads, loads_after } => {
             let record = &queries.metric_use;
             record.merge(own);
-            return Answer { uses: (record.process, record.changes(*after, USES_PER_PAGE)), ..Answer::default() };
+            queries.daily_load.merge(&own_loads.entries, queries.now_ms());
+            let uses = (record.process, record.changes(*after, USES_PER_PAGE));
+            let loads = loads_after.map(|after| queries.daily_load.changes(after, LOADS_PER_PAGE));
+            return Answer { uses, loads: loads.unwrap_or_default(), ..Answer::default() };
         }
     };
     Answer { running: running.iter().map(|active| describe(queries, active)).collect(), ..Answer::default() }
@@ -173,7 +240,9 @@ fn describe(queries: &Queries, active: &ActiveQuery) -> Value {
     json!({
         "id": active.id.to_string(),
         "tenant": active.job.tenant.as_str(),
-        "caller": active.caller,
+        "caller": active.origin().caller,
+        "dashboard": active.origin().dashboard,
+        "panel": active.origin().panel,
         "kind": active.job.kind.as_str(),
         "query": active.job.text,
         "start": start,
@@ -181,6 +250,8 @@ fn describe(queries: &Queries, active: &ActiveQuery) -> Value {
         "step": step,
         "since": seconds(active.since_ms),
         "age": queries.monotonic().saturating_sub(active.since).as_secs_f64(),
+        "cpuSeconds": active.claim.account.cpu().as_secs_f64(),
+        "waitSeconds": active.claim.account.wait().as_secs_f64(),
         "heldBytes": active.budget.held(),
         "peakBytes": active.peak_bytes(),
         "bucketBytes": fetched.bytes,

@@ -348,10 +348,10 @@ section! {
         timeout: Duration = secs(120), within Duration::from_millis(1), hours(24);
         /// Maximum number of samples one query may hold in memory.
         max_samples: u64 = 50_000_000, within 1, u64::MAX;
-        /// Maximum number of concurrent queries. Further queries wait, up to their timeout, and tenants take turns.
-        /// Rules have as many slots of their own, and half as many again for tenants that have no rule running.
+        /// Number of queries that run at once. Further queries wait, up to their timeout, unless their user has less
+        /// than an equal share of these slots. Rules have as many slots of their own.
         max_concurrency: usize = 20, within 1, 10_000;
-        /// Maximum number of waiting queries; above it, the tenant with the most waiting queries gets 503.
+        /// Maximum number of waiting queries; above it, the user with the most waiting queries gets 503.
         max_queued: usize = 5000, within 1, 1_000_000;
         /// Number of query threads. Each query has its own thread; threads beyond the first are shared helpers for
         /// queries that read many series. 1 disables the helpers; 0 means one thread per core.
@@ -372,7 +372,8 @@ section! {
         results_cache_bytes: ByteSize = ByteSize::mib(64), within ByteSize(0), ByteSize::gib(1024);
         /// Memory limit for one query, on each node.
         max_bytes: ByteSize = ByteSize::gib(1), within ByteSize::mib(1), ByteSize::gib(1024);
-        /// Memory limit for all queries on the node together. If others have used it up, rules get a quarter more.
+        /// Memory limit for all queries on the node together. If others have used it up, rules get a quarter more,
+        /// and users who hold little an eighth.
         max_total_bytes: ByteSize = ByteSize::gib(2), within ByteSize::mib(1), ByteSize::gib(4096);
     }
 }

@@ -12,6 +12,8 @@ use futures::future::BoxFuture;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+use metrolith_model::turns;
+
 /// Appends, and the slices of reads, hold a lock for less than this.
 const SHORT_WAIT: Duration = Duration::from_millis(2);
 
@@ -36,7 +38,7 @@ pub trait LongLock<T> {
 
 impl<T> LongLock<T> for RwLock<T> {
     fn lock_read(&self) -> RwLockReadGuard<'_, T> {
-        self.try_read_for(SHORT_WAIT).unwrap_or_else(|| run(|| self.read()))
+        self.try_read_for(SHORT_WAIT).unwrap_or_else(|| run(|| turns::waiting(|| self.read())))
     }
 
     fn lock_write(&self) -> RwLockWriteGuard<'_, T> {

@@ -15,7 +15,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet};
 
 use crate::{machine, rng};
-use metrolith_model::work_limit;
+use metrolith_model::{turns, work_limit};
 
 /// Boxes the future and passes it to [`tokio::spawn`].
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
@@ -52,8 +52,15 @@ pub trait WaitFor {
 }
 
 impl WaitFor for Handle {
-    fn wait(&self, future: Pin<&mut dyn Future<Output = ()>>) {
+    fn wait(&self, mut future: Pin<&mut dyn Future<Output = ()>>) {
         if !work_limit::is_attempt() {
+            // The thread computes while it polls, and needs no core in between.
+            let future = pin!(poll_fn(|context| {
+                turns::set_waiting(false);
+                let poll = future.as_mut().poll(context);
+                turns::set_waiting(poll.is_pending());
+                poll
+            }));
             match machine::current() {
                 Some(machine) => machine.wait(future),
                 None => self.block_on(future),

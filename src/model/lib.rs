@@ -46,6 +46,7 @@ pub mod spread;
 mod tenant_label;
 pub mod time;
 pub mod time_zone;
+pub mod turns;
 pub mod unpack;
 pub mod work_limit;
 

@@ -5,12 +5,16 @@
 //! *Invariants:* an attempt ends by unwinding, without the panic hook: a wait has no error to return. So [`spend`] must
 //! not be called while shared state is inconsistent, nor in a future that other tasks share.
 //!
-//! *Not here:* which work is attempted (`query::jobs::small`).
+//! *Not here:* which work is attempted (`query::jobs::small`), pausing a thread (`turns`).
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use crate::turns;
+
 const UNLIMITED: u64 = u64::MAX;
+/// From a tenth of a millisecond to a few. A checkpoint costs a system call.
+pub(crate) const UNITS_PER_CHECKPOINT: u64 = 1 << 15;
 
 thread_local! {
     static SPENT: Cell<u64> = const { Cell::new(0) };
@@ -28,9 +32,14 @@ pub fn spent() -> u64 {
 
 #[inline]
 pub fn spend(units: usize) {
-    SPENT.set(SPENT.get().wrapping_add(units as u64));
-    if SPENT.get() >= LIMIT.get() {
+    let before = SPENT.get();
+    let after = before.wrapping_add(units as u64);
+    SPENT.set(after);
+    if after >= LIMIT.get() {
         give_up();
+    }
+    if after / UNITS_PER_CHECKPOINT != before / UNITS_PER_CHECKPOINT {
+        turns::checkpoint();
     }
 }
 

@@ -54,6 +54,7 @@ use metrolith_ingest::{Ingest, Shards};
 use metrolith_model::time::WINDOW_MS;
 use metrolith_promql::exec::control::Limits;
 use metrolith_query::jobs::budget::NodeBudget;
+use metrolith_query::jobs::scheduler::Scheduler;
 use metrolith_query::pieces::server::evaluate_rpc;
 use metrolith_query::remote::heads_server::read_head_rpc;
 use metrolith_query::services::stored::StoredReader;
@@ -430,26 +431,25 @@ impl Components {
         Ok(cache.context("open the block cache")?.with_integrity(integrity))
     }
 
-    /// Builds the server through which other nodes read the local heads, and this node's query memory budget with it.
+    /// Builds the server through which other nodes read the local heads, and the scheduler of all reads with it.
     pub(crate) fn heads(&self, shards: Shards) -> HeadServer {
         let config = &self.config.query;
-        HeadServer::new(
-            shards,
-            NodeBudget::within(self.config.memory(), config.max_total_bytes.0),
-            config.max_concurrency,
-        )
+        let memory = NodeBudget::within(self.config.memory(), config.max_total_bytes.0);
+        let cores = system_cores().max(config.threads);
+        let scheduler = Scheduler::new(memory, cores, Arc::clone(&self.clock), &self.metrics.query);
+        HeadServer::new(shards, scheduler, config.max_concurrency)
     }
 
     /// Builds the reader of stored samples for the write path.
     pub(crate) fn stored(&self, queries: &Queries, heads: &HeadServer) -> StoredReader {
-        let (querier, node) = (Arc::clone(&queries.querier), Arc::clone(heads.budget()));
+        let (querier, node) = (Arc::clone(&queries.querier), Arc::clone(&heads.scheduler().memory));
         StoredReader { querier, node, max_bytes: self.config.query.max_bytes.0 }
     }
 
     pub(crate) fn queries(&self, shards: Shards, heads: HeadServer, store: Arc<dyn ObjectStore>) -> Queries {
         let config = &self.config.query;
         let reader_cache_bytes = self.config.store.cache_memory_bytes.0 / READER_CACHE_DIVISOR;
-        let node_budget = Arc::clone(heads.budget());
+        let scheduler = Arc::clone(heads.scheduler());
         let querier = Querier {
             shards,
             tables: Arc::clone(&self.tables),
@@ -467,7 +467,7 @@ impl Components {
             concurrency: config.max_concurrency,
             queue: config.max_queued,
             threads: match config.threads {
-                0 => std::thread::available_parallelism().map_or(1, |cores| cores.get()),
+                0 => system_cores(),
                 threads => threads,
             },
             limits: Limits {
@@ -477,8 +477,12 @@ impl Components {
             features: config.features,
             results_cache_bytes: usize::try_from(config.results_cache_bytes.0).unwrap_or(usize::MAX),
         };
-        Queries::new(Arc::new(querier), node_budget, options, Arc::clone(&self.clock), self.metrics.query.clone())
+        Queries::new(Arc::new(querier), scheduler, options, self.metrics.query.clone())
     }
+}
+
+fn system_cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 async fn open_log(

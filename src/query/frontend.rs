@@ -1,18 +1,18 @@
 //! Entry point for PromQL queries: parse, plan, fetch and evaluate within time and memory limits.
 //!
 //! *Terms:*
-//! - *permit*: the right to run one of the `max_concurrency` concurrent jobs.
+//! - *slot*: the right to run a job (`jobs::slots`).
 //!
 //! *Flow:*
 //! 1. Prepare the query (`evaluation::prepared`).
-//! 2. Wait for a permit, and move to a blocking thread (`jobs::job`).
+//! 2. Wait for a slot, and move to a blocking thread (`jobs::job`).
 //! 3. Take settled steps from the results cache; plan, fetch and evaluate the rest (`evaluation::answer`).
 //!
-//! *Invariants:* invalid PromQL is rejected without waiting for a permit, unless parsing it is itself expensive.
+//! *Invariants:* invalid PromQL is rejected without waiting for a slot, unless parsing it is itself expensive.
 //! Evaluation runs on a blocking thread, so it does not hold up the async workers that serve writes; `jobs::small` has
 //! the exception. The AST and plan are charged to the budget.
 //!
-//! *Not here:* permits, timeouts and accounting (`query::jobs::job`), HTTP (`api::http::query`), reading samples
+//! *Not here:* slots, timeouts and accounting (`query::jobs::job`), HTTP (`api::http::query`), reading samples
 //! (`storage::source`).
 
 use std::sync::Arc;
@@ -28,13 +28,15 @@ use crate::evaluation::observers::QueryObservers;
 use crate::evaluation::resolution::Resolution;
 use crate::evaluation::stage_timer::StageTimer;
 use crate::jobs::active::{ActiveQueries, ActiveQuery, JobOutput, QueryKind};
-use crate::jobs::budget::{NodeBudget, QueryBudget};
-use crate::jobs::permits::Permits;
+use crate::jobs::budget::QueryBudget;
+use crate::jobs::scheduler::Scheduler;
+use crate::jobs::slots::Slots;
 use crate::jobs::small::SmallJobs;
 use crate::metrics::Metrics;
 use crate::querier::Querier;
 use crate::reader::Reader;
 use crate::results_cache::ResultsCache;
+use crate::stats::daily_load::DailyLoad;
 use crate::stats::metric_use::MetricUse;
 use crate::stats::slow::SlowLog;
 use crate::stats::top::TopQueries;
@@ -140,10 +142,10 @@ pub fn parse_options(features: Features) -> ParseOptions {
 pub struct Queries {
     pub querier: Arc<Querier>,
     pub(crate) options: QueryOptions,
-    pub(crate) permits: Permits,
-    /// Separate permits for fragments of other nodes' queries.
-    pub(crate) fragment_permits: Permits,
-    pub(crate) node_budget: Arc<NodeBudget>,
+    pub(crate) slots: Slots,
+    /// Separate slots for fragments of other nodes' queries.
+    pub(crate) fragment_slots: Slots,
+    pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) helpers: Arc<Helpers>,
     pub(crate) small: Arc<SmallJobs>,
     pub(crate) active: Arc<ActiveQueries>,
@@ -154,6 +156,7 @@ pub struct Queries {
     pub(crate) results_cache: Option<Arc<ResultsCache>>,
     pub(crate) label_cache: Arc<LabelCache>,
     pub metric_use: Arc<MetricUse>,
+    pub daily_load: Arc<DailyLoad>,
     pub(crate) is_shutting_down: AtomicBool,
 }
 
@@ -177,36 +180,32 @@ impl Queries {
         }
     }
 
-    /// `node_budget` limits the total memory of all queries and of any other user of that budget.
-    pub fn new(
-        querier: Arc<Querier>,
-        node_budget: Arc<NodeBudget>,
-        options: QueryOptions,
-        clock: Arc<dyn Clock>,
-        metrics: Metrics,
-    ) -> Self {
+    pub fn new(querier: Arc<Querier>, scheduler: Arc<Scheduler>, options: QueryOptions, metrics: Metrics) -> Self {
+        let clock = Arc::clone(&scheduler.clock);
         // The fragment queue is unbounded: the requesting nodes already limit their own concurrency.
-        let [permits, fragment_permits] =
-            [options.queue, usize::MAX].map(|queue| Permits::new(options.concurrency, queue));
+        let [slots, fragment_slots] = [options.queue, usize::MAX].map(|queue| Slots::new(options.concurrency, queue));
         let helpers = Helpers::new(options.threads.saturating_sub(1));
         querier.blocks.helpers.get_or_init(|| Arc::clone(&helpers));
         let active = ActiveQueries::new(clock.now_ms());
         let slow = SlowLog { config: querier.config.clone() };
         let capacity = options.results_cache_bytes;
         let results_cache = (capacity > 0).then(|| Arc::new(ResultsCache::new(capacity, metrics.clone())));
+        let daily_load =
+            DailyLoad::new(querier.config.node_name.clone(), Arc::clone(&scheduler.meters), clock.now_ms());
         Self {
             metric_use: Arc::new(MetricUse::new(clock.now_ms())),
+            daily_load: Arc::new(daily_load),
+            top: Arc::new(TopQueries::new(clock.now_ms())),
             querier,
             options,
-            permits,
-            fragment_permits,
-            node_budget,
+            slots,
+            fragment_slots,
+            scheduler,
             helpers,
             active,
             clock,
             metrics,
             slow,
-            top: Arc::default(),
             small: Arc::default(),
             results_cache,
             label_cache: Arc::default(),
@@ -250,8 +249,9 @@ impl Queries {
         precision: Precision,
     ) -> Result<QueryOutput, QueryError> {
         let kind = QueryKind::of(request.times);
+        let tenant = request.tenant.clone();
         let prepared = self.prepare(reader, request, observers, precision);
-        let (job, query) = prepared.inspect_err(|_| self.metrics.record_rejected(kind))?;
+        let (job, query) = prepared.inspect_err(|_| self.metrics.record_rejected(kind, &self.claim(&tenant)))?;
         let timeout = query.timeout;
         let is_repeatable = query.is_repeatable();
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {

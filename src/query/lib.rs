@@ -2,7 +2,7 @@
 //!
 //! *Terms:*
 //! - *look-up*: a request that needs no samples: for series, label names or values, metadata or exemplars.
-//! - *job*: a query or look-up, run under a concurrency *permit* and a memory *budget*.
+//! - *job*: a query or look-up, run in a concurrency *slot* and under a memory *budget*.
 //! - *querier*: presents heads and blocks to the engine as one source.
 //! - *part*: the subset of a remote head that one selector needs.
 //! - *piece*: some steps of a query over some of its series.
@@ -10,7 +10,7 @@
 //! - *settled* steps read only time ranges that ordinary writes can no longer change; they are cached in *extents*.
 //!
 //! *Flow:*
-//! 1. `frontend` parses the query, and `jobs` queues it for a permit.
+//! 1. `frontend` parses the query, and `jobs` queues it for a slot.
 //! 2. `results_cache` supplies the settled steps it holds.
 //! 3. `pieces` divides a query that is large or needs other nodes, and `storage` reads heads and blocks.
 //!    `servers` reads the tenants that are other servers.
@@ -50,10 +50,12 @@ pub use error::QueryError;
 pub use evaluation::resolution::Resolution;
 pub use frontend::{Queries, QueryOptions, QueryOutput, QueryRequest, parse_options};
 pub use jobs::active;
-pub use jobs::active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind, Reach, with_caller};
+pub use jobs::active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind, Reach};
 pub use jobs::batch::QueryBatch;
 pub use jobs::budget;
 pub use jobs::job;
+pub use jobs::origin::{Origin, with_origin};
+pub use jobs::scheduler::{Claim, Scheduler};
 pub use lookups::lookup;
 pub use lookups::newest;
 pub use lookups::newest::NewestSample;

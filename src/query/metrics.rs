@@ -2,11 +2,12 @@
 //!
 //! *Invariants:* every query is counted once, however it ends. If the results cache is enabled, range queries are also
 //! counted by cache outcome. Two kinds are not: queries that fail early, and queries whose text is so long that it is
-//! parsed only after they have a permit.
+//! parsed only after they have a slot.
 //!
 //! *Not here:* the bucket (`store::metrics`).
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
@@ -17,6 +18,8 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::jobs::active::{ActiveQuery, QueryKind};
+use crate::jobs::scheduler::Claim;
+use crate::stats::tenant_load::{Load, TenantMeters, TenantMetrics};
 use metrolith_config::telemetry::add::{add, add_in};
 use metrolith_promql::stepwise::StepDependency;
 
@@ -100,6 +103,7 @@ pub struct Metrics {
     cache_bytes: Gauge,
     cache_evicted: Counter,
     distributed: Family<DistributedLabels, Counter>,
+    pub(crate) tenants: Arc<TenantMeters>,
 }
 
 impl Metrics {
@@ -120,7 +124,9 @@ impl Metrics {
                 "Evaluations that pushed aggregations down to other nodes, by outcome",
             ),
             cache_evicted: add(r, "query_results_cache_evicted", "Queries evicted from the results cache"),
+            tenants: Arc::default(),
         };
+        r.register_collector(Box::new(TenantMetrics(Arc::clone(&m.tenants))));
         for outcome in [CacheOutcome::Hit, CacheOutcome::Partial, CacheOutcome::Miss] {
             // Export zero from the start, so that `rate` sees the first increment.
             drop(m.cache_requests.get_or_create(&CacheLabels { outcome, reason: None }));
@@ -136,17 +142,30 @@ impl Metrics {
         self.queries.get_or_create(&QueryLabels { kind: active.job.kind, outcome }).inc();
         self.seconds.observe(elapsed.as_secs_f64());
         let fetched = active.fetched.totals();
-        self.samples.inc_by(active.cost.lock().samples);
-        // The reads of an answered fragment count on the node that asked for it.
-        if !(succeeded && active.job.kind == QueryKind::Fragment) {
-            self.fetched_bytes.inc_by(fetched.bytes);
-            self.fetch_requests.inc_by(fetched.requests);
+        let samples = active.cost.lock().samples;
+        self.samples.inc_by(samples);
+        // A fragment, and the reads of one that is answered, count on the node that asked for it.
+        let is_fragment = active.job.kind == QueryKind::Fragment;
+        if succeeded && is_fragment {
+            return;
         }
+        self.fetched_bytes.inc_by(fetched.bytes);
+        self.fetch_requests.inc_by(fetched.requests);
+        // A node without replicas learns only from a result that a tenant without a table exists.
+        self.tenants.of(&active.job.tenant, || samples > 0);
+        active.claim.account.meter.add(Load {
+            queries: u64::from(!is_fragment),
+            failures: u64::from(!is_fragment && !succeeded),
+            samples,
+            bucket_bytes: fetched.bytes,
+            ..Load::default()
+        });
     }
 
     /// Counts a query rejected before it started, such as invalid PromQL.
-    pub fn record_rejected(&self, kind: QueryKind) {
+    pub(crate) fn record_rejected(&self, kind: QueryKind, claim: &Claim) {
         self.queries.get_or_create(&QueryLabels { kind, outcome: QueryOutcomeLabel::Failed }).inc();
+        claim.account.meter.add(Load { queries: 1, failures: 1, ..Load::default() });
     }
 
     /// Counts a results cache look-up.

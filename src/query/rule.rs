@@ -1,8 +1,8 @@
-//! Marks the queries of live rules. They have permits and memory of their own, and give up on an unavailable bucket.
+//! Marks the queries of live rules. They have slots and memory of their own, and give up on an unavailable bucket.
 //!
 //! *Invariants:* the mark follows a query to its thread and to the nodes that it asks.
 //!
-//! *Not here:* the permits (`query::jobs::permits`), the memory (`query::jobs::budget`), the bucket
+//! *Not here:* the slots (`query::jobs::slots`), the memory (`query::jobs::budget`), the bucket
 //! (`storage::bucket_probe`).
 
 use std::cell::Cell;
@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tonic::Request;
+
+use crate::jobs::accounts::JobAccount;
 
 /// The gRPC header that marks a request. Its value is the bucket timeout in milliseconds.
 const HEADER: &str = "metrolith-rule";
@@ -84,9 +86,12 @@ pub(crate) fn record_work(work: Duration) {
     LONGEST_WORK.try_with(|longest| longest.set(longest.get().max(work))).unwrap_or_default();
 }
 
-/// Builds a request to another node with the mark of the running query.
+/// Builds a request to another node with the mark and the origin of the running query.
 pub(crate) fn marked_request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
+    if let Some(job) = JobAccount::running() {
+        job.origin.add_to(&mut request);
+    }
     if let Some(rule) = RuleQuery::current() {
         // If the other node gives up, this one still needs time to try the bucket itself.
         let timeout_ms = rule.bucket_timeout.as_millis() as u64 / 2;

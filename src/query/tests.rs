@@ -12,6 +12,7 @@ use crate::evaluation::observers::QueryObservers;
 use crate::frontend::{Queries, QueryOptions, QueryOutput, QueryRequest};
 use crate::jobs::active::{ActiveQuery, QueryJob, QueryKind};
 use crate::jobs::budget::{NodeBudget, QueryBudget};
+use crate::jobs::scheduler::Scheduler;
 use crate::reader::Reader;
 use crate::rule::{RuleQuery, with_rule};
 use crate::storage::blocks::BlockReaders;
@@ -58,16 +59,8 @@ fn queries(timeout: Duration) -> (Arc<Queries>, Registry) {
         results_cache_bytes: 1 << 20,
     };
     let metrics = Metrics::register(&mut registry);
-    (
-        Arc::new(Queries::new(
-            Arc::new(querier),
-            NodeBudget::new(40_000),
-            options,
-            Arc::new(SystemClock::new()),
-            metrics,
-        )),
-        registry,
-    )
+    let scheduler = Scheduler::new(NodeBudget::new(40_000), 2, Arc::new(SystemClock::new()), &metrics);
+    (Arc::new(Queries::new(Arc::new(querier), scheduler, options, metrics)), registry)
 }
 
 fn job(text: &str) -> QueryJob {
@@ -129,7 +122,7 @@ fn active_texts(queries: &Queries) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_rule_runs_while_clients_hold_all_permits() {
+async fn a_rule_runs_while_clients_hold_all_slots() {
     let (queries, _) = queries(Duration::from_secs(60));
     let (blocked_job, _) = start_blocked_job(&queries, "dashboard").await;
     with_rule(Some(RuleQuery::new(Duration::ZERO)), run(&queries, instant_request("1"))).await.unwrap();
@@ -138,14 +131,14 @@ async fn a_rule_runs_while_clients_hold_all_permits() {
 }
 
 #[tokio::test]
-async fn a_cancelled_query_returns_at_once_and_keeps_its_permit_until_it_ends() {
+async fn a_cancelled_query_returns_at_once_and_keeps_its_slot_until_it_ends() {
     let (queries, _) = queries(Duration::from_secs(600));
     let (blocked_job, active) = start_blocked_job(&queries, "first").await;
     assert_eq!(active_texts(&queries), ["first"]);
     active.cancel();
     assert_eq!(blocked_job.task.await.unwrap().unwrap_err().kind, Kind::Cancelled);
     drop(active);
-    // The thread still holds the permit, so the next query waits and can be cancelled too.
+    // The thread still holds the slot, so the next query waits and can be cancelled too.
     let task_queries = Arc::clone(&queries);
     let second = tokio::spawn(async move { run(&task_queries, instant_request("vector(1)")).await });
     let waiting = loop {

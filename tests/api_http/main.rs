@@ -40,6 +40,7 @@ mod precedence;
 mod prometheus_tools;
 mod pushing;
 mod query_costs;
+mod query_load;
 mod reading;
 mod repeated_reads;
 mod requests;

@@ -42,7 +42,7 @@ async fn usage_adds_up_over_heads_and_blocks() {
     let tenant = node.data_of("status/usage", &[]).await;
     assert_eq!(column(&tenant["rows"], "/name"), json!(["anonymous"]));
     assert_eq!(column(&tenant["days"], "/samples"), json!([300, 30]));
-    assert_eq!(tenant["estimated"], json!({"samples": false, "bytes": false, "days": false}));
+    assert_eq!(tenant["estimated"], json!({"samples": false, "bytes": false, "days": false, "queries": false}));
     let blocks = node.data_of("status/tsdb/blocks", &[("include_rollups", "true")]).await["blocks"].take();
     let files = blocks.as_array().unwrap().iter().flat_map(|block| block["files"].as_array().unwrap());
     let size_of_file =

@@ -343,7 +343,7 @@ async fn slow_queries_are_logged_with_their_cost() {
         log.lines().find(|l| l.contains("slow query") && l.contains("kind=range")).unwrap_or_else(|| panic!("{log}"));
     let field = |name: &str, ms: i64| format!(" {name}={ms}");
     for part in [
-        "tenant=anonymous",
+        "tenant=anonymous caller=127.0.0.1 ",
         r#"query="sum by (series) (rate(m[1m]))\n""#,
         &field("start_ms", start),
         &field("end_ms", end),

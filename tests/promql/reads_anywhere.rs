@@ -47,6 +47,7 @@ use metrolith::query::{
     HeadServer, Querier, Queries, QueryError, QueryJob, QueryKind, QueryOptions, QueryOutput, QueryRequest, ReadQuery,
     RemoteHeads,
 };
+use metrolith::query::{Metrics, Scheduler};
 use metrolith::raft::{self, Bootstrap, Host, HostOptions, ReplicaId, StateMachine};
 use metrolith::store::{self, Bucket, Tables};
 use parking_lot::RwLock;
@@ -125,6 +126,10 @@ fn views(level: u32, new_shards: u64) -> Views {
     views
 }
 
+fn scheduler(metrics: &Metrics) -> Arc<Scheduler> {
+    Scheduler::new(NodeBudget::new(TOTAL_BYTES), 2, Arc::new(SystemClock::new()), metrics)
+}
+
 impl World {
     async fn new() -> Self {
         Self::of(views(SHARES_LEVEL, 0)).await
@@ -143,7 +148,7 @@ impl World {
             let group = host.start_group(shard_group(epoch, id), machine, Bootstrap::SingleVoter).await.unwrap();
             all.push(Arc::new(Shard::new(id, state, group)));
         }
-        let server = HeadServer::new(shards(all.clone()), NodeBudget::new(TOTAL_BYTES), 2);
+        let server = HeadServer::new(shards(all.clone()), scheduler(&Metrics::register(&mut Registry::default())), 2);
         Self { shards: all, views, server, _host: host }
     }
 
@@ -192,9 +197,8 @@ impl World {
             features: Default::default(),
             results_cache_bytes: 1 << 20,
         };
-        let metrics = metrolith::query::Metrics::register(&mut registry);
-        let node = NodeBudget::new(TOTAL_BYTES);
-        Arc::new(Queries::new(Arc::new(querier), node, options, Arc::new(SystemClock::new()), metrics))
+        let metrics = Metrics::register(&mut registry);
+        Arc::new(Queries::new(Arc::new(querier), scheduler(&metrics), options, metrics))
     }
 
     /// Returns a transport that serves heads from the shared shards, whichever node is addressed.

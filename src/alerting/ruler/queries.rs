@@ -3,7 +3,7 @@
 //! *Invariants:* an unavailable bucket or server concerns only the query that needs it. An unavailable shard
 //! affects all rules and is usually back after an election, so it is reported as transient.
 //!
-//! *Not here:* what becomes of the results (`evaluation`), the permits and memory of rules (`query::rule`).
+//! *Not here:* what becomes of the results (`evaluation`), the slots and memory of rules (`query::rule`).
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -27,7 +27,7 @@ use metrolith_query::jobs::budget::QueryBudget;
 use metrolith_query::reader::Reader;
 use metrolith_query::rule::{RuleQuery, with_rule};
 use metrolith_query::servers::MissingServer;
-use metrolith_query::{Queries, QueryBatch, QueryError, QueryRequest, with_caller};
+use metrolith_query::{Origin, Queries, QueryBatch, QueryError, QueryRequest, with_origin};
 use metrolith_rules::gap::Timeline;
 use metrolith_rules::result::{RuleSample, rule_samples};
 
@@ -89,11 +89,11 @@ impl RuleQuerier for Queries {
             let is_estimated = output.active.estimated_until.get().is_some();
             Ok(RuleValue { value: output.result.value, is_estimated, missing: output.active.budget.missing_servers() })
         };
-        with_caller(CALLER.into(), run).boxed()
+        with_origin(Origin::of_component(CALLER), run).boxed()
     }
 
     fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
-        with_caller(CALLER.into(), self.run_batch(query_batch)).boxed()
+        with_origin(Origin::of_component(CALLER), self.run_batch(query_batch)).boxed()
     }
 
     fn max_results(&self, tenant: &TenantId) -> u64 {

@@ -2,7 +2,8 @@
 //!
 //! *Invariants:* a chunk has about [`BODY_CHUNK_BYTES`], except that a `String` is written whole. At most two chunks
 //! wait for the connection. A response stays charged to its query's budget until it is sent or aborted. It is aborted
-//! if the client disconnects or is too slow, or if the query is cancelled.
+//! if the client disconnects or is too slow, or if the query is cancelled. Encoding and compressing it is
+//! work of the query, which takes turns with that of others.
 //!
 //! *Not here:* the content (`query::json`), clients that read nothing at all (`api::http::server`).
 
@@ -10,14 +11,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
-use futures::{Stream, StreamExt, stream};
+use axum::body::{Body, BodyDataStream, Bytes};
+use axum::extract::Request;
+use axum::http::header;
+use axum::middleware::Next;
+use axum::response::Response;
+use futures::{FutureExt, Stream, StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use metrolith_env::work::spawn;
-use metrolith_query::ActiveQuery;
 pub(super) use metrolith_query::chunked::{BODY_CHUNK_BYTES, ChunkedBody, Concatenation, JsonList};
+use metrolith_query::{ActiveQuery, Claim};
 
 /// Maximum wait for the client to read a chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,15 +37,60 @@ where
     Body::from_stream(stream.fuse())
 }
 
-/// Builds a streamed body, or one with a known length if it fits in one chunk. `query` stays active while the body is
-/// streamed.
-pub(super) fn body_of(mut chunks: impl ChunkedBody, query: impl Into<Option<Arc<ActiveQuery>>>) -> Body {
+/// Builds a streamed response, or one with a known length if it fits in one chunk. `query` stays active while the body
+/// is streamed, and its [`Claim`] becomes an extension of the response.
+pub(super) fn response_of(mut chunks: impl ChunkedBody, query: impl Into<Option<Arc<ActiveQuery>>>) -> Response {
     let mut first = Vec::with_capacity(1024);
     if !chunks.fill(&mut first) {
-        return Body::from(first);
+        return Response::new(first.into());
     }
+    let query: Option<Arc<ActiveQuery>> = query.into();
     let (sender, receiver) = mpsc::channel(1);
-    spawn(send(first, Box::new(chunks), query.into(), sender));
+    let mut response = Response::new(received(receiver));
+    if let Some(query) = &query {
+        response.extensions_mut().insert(query.claim.clone());
+    }
+    spawn(send(first, Box::new(chunks), query, sender));
+    response
+}
+
+/// Awaits `work`, which is a part of the query that has this claim, if there is one.
+pub(super) async fn compute<T: Send + 'static>(
+    claim: Option<&Claim>,
+    work: impl Future<Output = T> + Send + 'static,
+) -> io::Result<T> {
+    match claim {
+        Some(claim) => claim.compute(work.boxed()).await,
+        None => Ok(work.await),
+    }
+}
+
+/// Middleware outside the compression layer, which compresses on whichever thread reads its body.
+pub(super) async fn compress_in_turns(request: Request, next: Next) -> Response {
+    let mut response = next.run(request).await;
+    let claim = response.extensions_mut().remove::<Claim>();
+    let Some(claim) = claim.filter(|_| response.headers().contains_key(header::CONTENT_ENCODING)) else {
+        return response;
+    };
+    let next_chunk = async |mut frames: stream::Fuse<BodyDataStream>| {
+        let mut chunk = Vec::new();
+        // Answers shrink to about a tenth, and a turn must be short.
+        while chunk.len() < BODY_CHUNK_BYTES / 4
+            && let Some(frame) = frames.next().await
+        {
+            chunk.extend_from_slice(&frame.map_err(io::Error::other)?);
+        }
+        Ok::<_, io::Error>((!chunk.is_empty()).then(|| (Bytes::from(chunk), frames)))
+    };
+    response.map(|body| {
+        streamed(stream::try_unfold(body.into_data_stream().fuse(), move |frames| {
+            let claim = claim.clone();
+            async move { claim.compute(next_chunk(frames).boxed()).await? }
+        }))
+    })
+}
+
+fn received(receiver: mpsc::Receiver<BodyMessage>) -> Body {
     streamed(stream::unfold(receiver, |mut receiver| async move {
         match receiver.recv().await {
             Some(BodyMessage::Chunk(chunk)) => Some((Ok(chunk), receiver)),
@@ -89,9 +139,15 @@ async fn send(
             sent += chunk.len() as u64;
             permit.send(BodyMessage::Chunk(chunk.into()));
             if has_more {
-                let mut chunk = Vec::with_capacity(BODY_CHUNK_BYTES + BODY_CHUNK_BYTES / 8);
-                has_more = chunks.fill(&mut chunk);
-                next = Some(chunk);
+                let fill = async move {
+                    let mut chunk = Vec::with_capacity(BODY_CHUNK_BYTES + BODY_CHUNK_BYTES / 8);
+                    let has_more = chunks.fill(&mut chunk);
+                    (chunks, Some(chunk), has_more)
+                };
+                match compute(query.as_ref().map(|query| &query.claim), fill).await {
+                    Ok(filled) => (chunks, next, has_more) = filled,
+                    Err(error) => return tracing::error!(%error, "cannot encode a response"),
+                }
             }
         }
     };
@@ -106,8 +162,6 @@ mod tests {
     use std::io::Read;
 
     use axum::Router;
-    use axum::extract::Request;
-    use axum::http::header;
     use axum::routing::get;
     use tower::ServiceExt;
     use tower_http::compression::CompressionLayer;
@@ -118,7 +172,7 @@ mod tests {
     async fn fetch_list(count: u32, encoding: &str) -> (Vec<u8>, usize) {
         let write = |out: &mut Vec<u8>, n: u32| out.extend_from_slice(format!("{n:09}").as_bytes());
         let routes = Router::new()
-            .route("/", get(move || async move { body_of(JsonList::new(0..count, write), None) }))
+            .route("/", get(move || async move { response_of(JsonList::new(0..count, write), None) }))
             .layer(CompressionLayer::new());
         let request = Request::get("/").header(header::ACCEPT_ENCODING, encoding).body(Body::empty()).unwrap();
         let response = routes.oneshot(request).await.unwrap();
@@ -167,7 +221,9 @@ mod tests {
             assert!(chunks >= encoded.len() / (BODY_CHUNK_BYTES + 16));
             let parsed: Vec<u32> = serde_json::from_slice(&encoded).unwrap();
             assert_eq!(parsed, (0..n).collect::<Vec<_>>());
-            let body = axum::body::to_bytes(body_of(JsonList::new(0..n, write), None), usize::MAX).await.unwrap();
+            let body = axum::body::to_bytes(response_of(JsonList::new(0..n, write), None).into_body(), usize::MAX)
+                .await
+                .unwrap();
             assert_eq!(body, encoded);
         }
     }

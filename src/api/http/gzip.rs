@@ -10,13 +10,15 @@ use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use libdeflater::{CompressionLvl, Compressor};
 
-use super::body::streamed;
+use super::body::{compute, streamed};
+use super::reply::{ApiError, ErrorType};
+use metrolith_query::Claim;
 
-/// Compressing this much holds an async worker for a few milliseconds.
+/// Compressing this much takes a few milliseconds.
 const MAX_WHOLE_BYTES: usize = 1 << 20;
 
 /// As in the compression layer: gzip's header and trailer would outweigh the gain.
@@ -45,7 +47,12 @@ pub(super) async fn compress_whole(request: Request, next: Next) -> Response {
         Ok(plain) => plain,
         Err(body) => return Response::from_parts(parts, body),
     };
-    let Some(compressed) = gzip(&plain) else { return Response::from_parts(parts, plain.into()) };
+    let claim = parts.extensions.remove::<Claim>();
+    let compressed = match compute(claim.as_ref(), async move { gzip(&plain).ok_or(plain) }).await {
+        Ok(Ok(compressed)) => compressed,
+        Ok(Err(plain)) => return Response::from_parts(parts, plain.into()),
+        Err(e) => return ApiError::new(ErrorType::Internal, format!("compress response: {e}")).into_response(),
+    };
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     parts.headers.append(header::VARY, HeaderValue::from_static("accept-encoding"));

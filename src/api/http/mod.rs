@@ -106,6 +106,7 @@ pub fn router(app: App) -> Router {
         .route("/prometheus/federate", get(boxed(federate::federate)))
         .layer(from_fn_with_state(Arc::clone(&app), restriction::as_reader))
         .layer(fast_compression())
+        .layer(from_fn(body::compress_in_turns))
         .layer((patterns.clone(), from_fn(access::require_read)));
     let as_reader = from_fn_with_state(Arc::clone(&app), restriction::as_reader);
     let reading = (patterns.clone(), from_fn(access::require_read), as_reader);
@@ -208,6 +209,7 @@ fn read_routes(app: &App) -> Router<App> {
         // Outermost first. Each call of `layer` adds a box that clones all layers inside it, in every request.
         .layer((
             from_fn_with_state(cors::Readers::of(app), cors::cors),
+            from_fn(body::compress_in_turns),
             fast_compression(),
             from_fn(gzip::compress_whole),
             DefaultBodyLimit::max(MAX_FORM_BYTES),

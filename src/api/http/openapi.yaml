@@ -600,7 +600,7 @@ paths:
     get:
       tags: [status]
       operationId: usage
-      summary: 'Series, samples and bytes of the tenant in heads and bucket, by row and by day; `estimated` and `notes` say which figures are not exact'
+      summary: 'Series, samples and bytes of the tenant in heads and bucket, and what its queries have cost, by row and by day; `estimated` and `notes` say which figures are not exact'
       parameters:
       - *p_tenant
       - {name: by, in: query, description: 'One row for the tenant, per metric, or per value of `label`', schema: {enum: [tenant, metric, label], default: tenant}}
@@ -608,7 +608,7 @@ paths:
       - {$ref: '#/components/parameters/selector'}
       - &p_usage_start {name: start, in: query, description: Start time; defaults to midnight (UTC) six days ago, schema: {$ref: '#/components/schemas/Time'}}
       - &p_usage_end {name: end, in: query, description: End time; defaults to the end of today, schema: {$ref: '#/components/schemas/Time'}}
-      - &p_usage_sort {name: sort, in: query, description: Rows are sorted by this figure in descending order, schema: {enum: [bytes, samples, series], default: bytes}}
+      - &p_usage_sort {name: sort, in: query, description: Rows are sorted by this figure in descending order, schema: {enum: [bytes, samples, series, query_cpu], default: bytes}}
       - &p_usage_heads {name: include_heads, in: query, description: Count the samples that are not flushed yet, schema: {type: boolean, default: true}}
       - &p_offset {name: offset, in: query, description: Number of entries to skip, schema: {type: integer, minimum: 0, default: 0}}
       - &p_page {name: limit, in: query, description: Maximum number of entries; `total` counts all, schema: {type: integer, minimum: 0, maximum: 500, default: 50}}
@@ -680,7 +680,7 @@ paths:
     get:
       tags: [status]
       operationId: top_queries
-      summary: The most expensive finished queries of the tenant on this node, grouped by text
+      summary: The most expensive finished queries of the tenant on this node, grouped by text, each with its `callers`. The list begins at `start`, and has the queries of every node from `allNodesSince`
       parameters:
       - *p_tenant
       - *p_all_nodes

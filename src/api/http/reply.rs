@@ -7,12 +7,11 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use super::body::{ChunkedBody, body_of};
+use super::body::{ChunkedBody, response_of};
 use metrolith_model::error::{Error, HasKind, Kind};
 use metrolith_query::ActiveQuery;
 
@@ -127,7 +126,7 @@ impl IntoResponse for ApiError {
         let details = details.map_or_else(String::new, |details| format!(",\"details\":{details}"));
         let message = html_safe(&self.message).unwrap_or_default();
         let body = format!("{{\"status\":\"error\",\"errorType\":\"{type_name}\",\"error\":{message}{details}}}");
-        let mut response = json_response(status, body.into());
+        let mut response = as_json((status, body).into_response());
         if status == StatusCode::FORBIDDEN {
             response.extensions_mut().insert(ForbiddenReason(self.message));
         }
@@ -207,7 +206,7 @@ pub(super) fn enveloped(
     }
     tail.push('}');
     let head = "{\"status\":\"success\",\"data\":".to_owned();
-    with_caveat(json_response(StatusCode::OK, body_of(Envelope { head, data, tail }, query)), caveat)
+    with_caveat(as_json(response_of(Envelope { head, data, tail }, query)), caveat)
 }
 
 /// Keeps a response that has a caveat out of the caches of proxies and query frontends.
@@ -231,9 +230,7 @@ impl<P: ChunkedBody> ChunkedBody for Envelope<P> {
     }
 }
 
-fn json_response(status: StatusCode, body: Body) -> Response {
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
+fn as_json(mut response: Response) -> Response {
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }

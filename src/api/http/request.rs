@@ -1,4 +1,4 @@
-//! What a request carries besides its parameters: its client, its user and its tenant header.
+//! What a request carries besides its parameters: its client, its user, its dashboard and its tenant header.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -6,18 +6,20 @@ use std::sync::Arc;
 use axum::body::Bytes;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, header};
+use percent_encoding::percent_decode;
 
 use super::access::caller::Caller;
 use super::app::App;
 use super::reply::{ApiError, ErrorType};
 use metrolith_model::TenantId;
+use metrolith_query::Origin;
 
 /// The header that names the tenant.
 pub(super) const TENANT_HEADER: &str = "x-scope-orgid";
 /// Begins a regular expression in that header. `*` is a valid name of a tenant.
 pub(super) const PATTERN_SIGN: &str = "~";
 /// Names are cut to this length, because the lists of queries keep them.
-const MAX_USER_BYTES: usize = 128;
+const MAX_NAME_BYTES: usize = 128;
 
 /// A query string that hyper would reject, because it is too long or has unescaped characters. `framing` cuts it out of
 /// the request line before hyper reads that line.
@@ -30,14 +32,45 @@ pub(super) struct ClientAddress(pub IpAddr);
 
 /// The name in `ui.user_header`, or else the login. The header wins, because a proxy has one login for all its users.
 pub(super) fn user_name(app: &App, request: &Parts) -> Option<String> {
+    user_of(app, request).map(|(name, _)| name)
+}
+
+/// The name, and whether it is known to be a person's.
+fn user_of(app: &App, request: &Parts) -> Option<(String, bool)> {
     // A proxy that adds to the client's header puts its own value last.
     let header = request.headers.get_all(app.config.ui.user_header.as_str()).iter().next_back();
-    let is_person = request.extensions.get::<Arc<Caller>>().is_some_and(|caller| caller.is_person);
-    let name = match header.filter(|value| !value.is_empty() && !is_person) {
-        Some(value) => String::from_utf8_lossy(value.as_bytes()),
-        None => request.extensions.get::<Arc<Caller>>()?.name.as_str().into(),
+    let login = request.extensions.get::<Arc<Caller>>();
+    let is_person = login.is_some_and(|caller| caller.is_person);
+    match header.filter(|value| !value.is_empty() && !is_person) {
+        Some(value) => Some((shortened(&String::from_utf8_lossy(value.as_bytes())), true)),
+        None => Some((shortened(&login?.name), is_person)),
+    }
+}
+
+/// The user or else the client's address, with the dashboard and panel that Grafana names.
+pub(super) fn origin_of(app: &App, request: &Parts) -> Origin {
+    let address = || request.extensions.get::<ClientAddress>().map(|client| (client.0.to_string(), false));
+    let (caller, is_person) = user_of(app, request).or_else(address).unzip();
+    let named = |title, id| match [title, id].map(|name| grafana_header(request, name)) {
+        [Some(title), Some(id)] => Some(format!("{title} ({id})").into()),
+        [title, id] => title.or(id).map(Arc::from),
     };
-    Some(name[..name.floor_char_boundary(MAX_USER_BYTES)].to_owned())
+    Origin {
+        caller: caller.map(Arc::from),
+        is_person: is_person.unwrap_or(false),
+        dashboard: named("x-dashboard-title", "x-dashboard-uid"),
+        panel: named("x-panel-title", "x-panel-id"),
+    }
+}
+
+/// Grafana percent-encodes titles.
+pub(super) fn grafana_header(request: &Parts, name: &str) -> Option<String> {
+    let value = request.headers.get(name).filter(|value| !value.is_empty())?;
+    Some(shortened(&percent_decode(value.as_bytes()).decode_utf8_lossy()))
+}
+
+fn shortened(name: &str) -> String {
+    name[..name.floor_char_boundary(MAX_NAME_BYTES)].to_owned()
 }
 
 pub(super) fn invalid_tenant(problem: impl std::fmt::Display) -> ApiError {

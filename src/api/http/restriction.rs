@@ -26,13 +26,13 @@ use super::app::App;
 use super::params::{MAX_FORM_BYTES, Params};
 use super::paths::{ALERTMANAGER_PREFIXES, READ_API_PREFIXES};
 use super::reply::{ApiError, ErrorType};
-use super::request::{ClientAddress, ExtractedQuery, user_name};
+use super::request::{ExtractedQuery, grafana_header, origin_of};
 use super::tenant::Tenants;
 use metrolith_model::cold::Tree;
 use metrolith_model::{LabelFilter, Matcher, Selectors, TenantId};
 use metrolith_query::reader::Reader;
 use metrolith_query::servers::SERVER_HEADER;
-use metrolith_query::with_caller;
+use metrolith_query::with_origin;
 
 const POLICY_HEADER: &str = "x-prom-label-policy";
 const PARAMETERS: [&str; 3] = ["extra_label", "extra_filters[]", "extra_filters"];
@@ -119,22 +119,13 @@ pub(super) async fn as_reader(State(app): State<App>, request: Request, next: Ne
     check_route(&parts, &filters)?;
     filters.extend(selectors_of(&parts).map(|selectors| selectors.filter().clone()));
     let filter = filters.pop().map(|last| filters.iter().try_fold(last, |all, other| all.and(other)));
-    let address = || parts.extensions.get::<ClientAddress>().map(|ClientAddress(address)| address.to_string());
-    let caller: Option<Arc<str>> = user_name(&app, &parts).or_else(address).map(Arc::from);
-    let origin = ORIGIN_HEADERS.iter().find_map(|(name, kind)| {
-        Some(
-            format!("{kind} {}", percent_decode_str(parts.headers.get(*name)?.to_str().ok()?).decode_utf8_lossy())
-                .into(),
-        )
-    });
-    let (name, filter) = (origin.or_else(|| caller.clone()), filter.transpose().map_err(invalid)?.map(Arc::new));
+    let filter = filter.transpose().map_err(invalid)?.map(Arc::new);
+    let origin = origin_of(&app, &parts);
+    let named = |(header, kind): &(&str, &str)| Some(format!("{kind} {}", grafana_header(&parts, header)?).into());
+    let name = ORIGIN_HEADERS.iter().find_map(named).or_else(|| origin.caller.clone());
     let reader = Reader { name, filter, is_server: parts.headers.contains_key(SERVER_HEADER), skips_servers: false };
     parts.extensions.insert(reader);
-    let response = next.run(Request::from_parts(parts, body));
-    Ok(match caller {
-        Some(caller) => with_caller(caller, response).await,
-        None => response.await,
-    })
+    Ok(with_origin(Arc::new(origin), next.run(Request::from_parts(parts, body))).await)
 }
 
 /// Middleware for the routes of rules, alerts and administration. It runs before their roles are checked.

@@ -7,7 +7,7 @@ section! {
     /// The web UI.
     pub struct Ui {
         /// Request header in which a proxy names the logged-in user, such as `X-Forwarded-User`. The name is shown in
-        /// the UI and beside queries, and grants nothing.
+        /// the UI and beside queries, and users share the node equally by it. It grants no access.
         user_header: String = String::new();
         /// URL or path to which the UI sends a person whose login has expired, such as `/oauth2/start?rd={path}`.
         /// `{path}` stands for the percent-encoded path and query of the current page.

@@ -40,6 +40,7 @@ use crate::limits::series_budget::SeriesBudgets;
 use metrolith_env::{LongLock, long_work};
 use metrolith_model::codec::Malformed;
 use metrolith_model::cold::CollectTree;
+use metrolith_model::turns;
 use metrolith_model::{SeriesId, ShardKey, TenantId};
 use metrolith_raft::{SnapshotWriter, StateMachine};
 use metrolith_storage::head::messages::{Queues, Record};
@@ -69,7 +70,10 @@ impl SharedHead for LockedShard<'_> {
     }
 
     fn pause(&mut self) {
-        RwLockReadGuard::bump(&mut self.0);
+        match turns::is_due() {
+            true => RwLockReadGuard::unlocked(&mut self.0, turns::checkpoint_unlocked),
+            false => RwLockReadGuard::bump(&mut self.0),
+        }
     }
 }
 

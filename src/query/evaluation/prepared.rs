@@ -1,4 +1,4 @@
-//! A query between its arrival and its answer: what is decided before it waits for a permit, and what it does with one.
+//! A query between its arrival and its answer: what is decided before it waits for a slot, and what it does with one.
 //!
 //! *Terms:*
 //! - *scope*: the time range and series count that the tenant's limits allow.
@@ -41,19 +41,19 @@ use metrolith_promql::plan::Plan;
 use metrolith_promql::value_type::ValueType;
 use metrolith_promql::{ParseOptions, parse_within};
 
-/// Limits for a query that is parsed before it has a permit. The number of `~` estimates the regex matchers, which are
+/// Limits for a query that is parsed before it has a slot. The number of `~` estimates the regex matchers, which are
 /// expensive to compile.
 const MAX_EAGER_BYTES: usize = 16 << 10;
 const MAX_EAGER_TILDES: usize = 8;
 
-/// Largest AST that is kept while a query waits for a permit.
+/// Largest AST that is kept while a query waits for a slot.
 const MAX_QUEUED_AST_BYTES: usize = 1 << 20;
 
 /// All that a query takes to the thread that evaluates it.
 #[derive(Clone)]
 pub(crate) struct PreparedQuery {
     pub timeout: Option<Duration>,
-    /// `None` if it is too large to wait with, and is parsed once the query has a permit.
+    /// `None` if it is too large to wait with, and is parsed once the query has a slot.
     ast: Option<Arc<Ast>>,
     parser: Parser,
     engine: Engine,
@@ -77,7 +77,7 @@ impl PreparedQuery {
         self.ast.is_some() && self.trace.is_none() && !self.is_partial
     }
 
-    /// Evaluates the query, which has a permit by now.
+    /// Evaluates the query, which has a slot by now.
     pub(crate) fn answer(
         self,
         querier: &Arc<Querier>,

@@ -16,6 +16,8 @@ use prometheus_client::encoding::EncodeLabelValue;
 use tokio_util::sync::CancellationToken;
 
 use super::budget::QueryBudget;
+use super::origin::Origin;
+use super::scheduler::Claim;
 use metrolith_catalog::store::FetchStats;
 use metrolith_config::LiveConfig;
 use metrolith_model::{Matcher, TenantId};
@@ -25,15 +27,6 @@ use metrolith_promql::exec::control::CancelToken;
 
 /// Low bits of an id that count queries; the bits above hold the process start time in milliseconds.
 const COUNTER_BITS: u32 = 20;
-
-tokio::task_local! {
-    static CALLER: Arc<str>;
-}
-
-/// Runs `future` and attributes the queries that it starts to `caller`.
-pub fn with_caller<F: Future>(caller: Arc<str>, future: F) -> impl Future<Output = F::Output> {
-    CALLER.scope(caller, future)
-}
 
 /// Identifies a query; sixteen hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -140,13 +133,11 @@ impl Reach {
 /// Resources a query has used so far.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct QueryCost {
-    /// Time spent waiting for a permit.
+    /// Time spent waiting for a slot.
     pub queue: Duration,
     /// Time spent planning and fetching samples.
     pub prepare: Duration,
     pub evaluate: Duration,
-    /// CPU time of the query's thread, if the OS reports it.
-    pub cpu: Option<Duration>,
     /// Series read from storage.
     pub series: u64,
     /// Samples read from storage.
@@ -155,20 +146,12 @@ pub struct QueryCost {
     pub cached_steps: u64,
 }
 
-impl QueryCost {
-    /// A lower bound on the duration that leaves out all waits for leaders.
-    pub(crate) fn work(&self) -> Duration {
-        self.evaluate.max(self.cpu.unwrap_or_default())
-    }
-}
-
 /// A query that is queued, running or sending its response.
 #[derive(Debug, metrolith_macros::SendSync)]
 pub struct ActiveQuery {
     pub id: QueryId,
     pub job: QueryJob,
-    /// The user, client address or component that started the query; see [`with_caller`].
-    pub caller: Option<Arc<str>>,
+    pub claim: Claim,
     /// Arrival time in Unix milliseconds.
     pub since_ms: i64,
     /// Arrival time on the monotonic clock.
@@ -191,6 +174,10 @@ pub struct ActiveQuery {
 }
 
 impl ActiveQuery {
+    pub fn origin(&self) -> &Arc<Origin> {
+        &self.claim.account.origin
+    }
+
     pub fn cancel(&self) {
         self.cancel.cancel();
         self.stop.cancel();
@@ -235,6 +222,7 @@ impl ActiveQueries {
     pub(crate) fn begin(
         self: &Arc<Self>,
         job: QueryJob,
+        claim: Claim,
         (since_ms, since): (i64, Duration),
         make_budget: impl FnOnce(CancelToken) -> QueryBudget,
     ) -> Arc<ActiveQuery> {
@@ -243,7 +231,7 @@ impl ActiveQueries {
         let active = Arc::new(ActiveQuery {
             id,
             job,
-            caller: CALLER.try_with(Arc::clone).ok(),
+            claim,
             since_ms,
             since,
             budget: Arc::new(make_budget(cancel.clone())),
@@ -299,7 +287,9 @@ mod tests {
         let tenant = TenantId::new(tenant).unwrap();
         let job =
             QueryJob { tenant, kind: QueryKind::Instant, text: "up".into(), times: None, reach: Default::default() };
-        list.begin(job, (7, Duration::ZERO), |cancel| QueryBudget::new(NodeBudget::new(100), 100, cancel))
+        list.begin(job, Claim::alone(), (7, Duration::ZERO), |cancel| {
+            QueryBudget::new(NodeBudget::new(100), 100, cancel)
+        })
     }
 
     #[test]

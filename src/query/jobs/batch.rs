@@ -1,4 +1,4 @@
-//! Batches of instant queries, evaluated in sequence under one permit. They share a thread and one read index per
+//! Batches of instant queries, evaluated in sequence under one slot. They share a thread and one read index per
 //! shard, and identical selections are read once.
 //!
 //! *Invariants:* a query yields the same value, PromQL error or bucket failure as it would alone. After any other

@@ -4,7 +4,8 @@
 //! The engine charges its intermediate results (*columns*) through [`Meter`], and releases them as soon as it drops
 //! them. A charge that would exceed the query's or the node's budget fails and changes nothing.
 //! [`QueryBudget::charge`] also fails after a cancellation. Rules may exceed the node's budget as long as they hold
-//! no more than their reserve.
+//! no more than their reserve. So may a tenant or user who holds little. Meanwhile the charges of the others fail,
+//! which takes the memory back from those who hold the most.
 //!
 //! *Not here:* tracking columns (`promql::exec::control`).
 
@@ -15,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use super::accounts::JobAccount;
 use crate::reader::Reader;
 use crate::rule::RuleQuery;
 use crate::servers::MissingServer;
@@ -27,6 +29,10 @@ use metrolith_promql::exec::control::{CancelToken, Meter};
 
 /// Rules can always hold the node's budget divided by this, whatever other queries hold.
 const RULE_RESERVE_DIVISOR: u64 = 4;
+
+/// Tenants that hold little can exceed the node's budget by the budget divided by this, and the users of a tenant
+/// that holds much by half of that.
+const OVERDRAFT_DIVISOR: u64 = 8;
 
 /// Memory counts as work, because it is charged before it is filled.
 const BYTES_PER_UNIT: u64 = 64;
@@ -52,20 +58,47 @@ impl NodeBudget {
         Arc::new(Self { held: AtomicU64::new(0), held_by_rules: AtomicU64::new(0), limit, memory: memory.clone() })
     }
 
-    /// Returns the new total, and whether the bytes fit.
-    fn add(&self, bytes: u64, is_rule: bool) -> (u64, bool) {
-        let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let reserve = self.limit / RULE_RESERVE_DIVISOR;
-        let is_reserved = is_rule && self.held_by_rules.fetch_add(bytes, Ordering::Relaxed) + bytes <= reserve;
-        (held, is_reserved || held <= self.limit)
+    /// The bytes that a holder may take now; negative if it has taken too many.
+    fn room(&self, holder: &Holder) -> i128 {
+        let load = |bytes: &AtomicU64| i128::from(bytes.load(Ordering::Relaxed));
+        let reserve = i128::from(self.limit / RULE_RESERVE_DIVISOR);
+        let free = i128::from(self.limit) - load(&self.held);
+        let in_reserve = holder.is_rule.then(|| reserve - load(&self.held_by_rules));
+        let in_overdraft = holder.account.as_ref().map(|account| {
+            let overdraft = i128::from(self.limit / OVERDRAFT_DIVISOR);
+            let overdrawn = (-free - load(&self.held_by_rules).min(reserve)).max(0);
+            // A holder leaves as much of the overdraft as it holds, so that a smaller one finds room too.
+            let left = (overdraft - load(&account.tenant.bytes)).max(overdraft / 2 - load(&account.user.bytes));
+            (left - overdrawn).div_euclid(2)
+        });
+        in_reserve.into_iter().chain(in_overdraft).fold(free, i128::max)
     }
 
-    fn release(&self, bytes: u64, is_rule: bool) {
-        self.held.fetch_sub(bytes, Ordering::Relaxed);
-        if is_rule {
-            self.held_by_rules.fetch_sub(bytes, Ordering::Relaxed);
+    fn add(&self, bytes: u64, holder: &Holder) {
+        for total in self.totals(holder) {
+            total.fetch_add(bytes, Ordering::Relaxed);
         }
     }
+
+    fn release(&self, bytes: u64, holder: &Holder) {
+        for total in self.totals(holder) {
+            total.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// The sums that include the bytes of `holder`.
+    fn totals<'a>(&'a self, holder: &'a Holder) -> impl Iterator<Item = &'a AtomicU64> {
+        let accounts = holder.account.iter().flat_map(|account| [&account.tenant.bytes, &account.user.bytes]);
+        [&self.held].into_iter().chain(holder.is_rule.then_some(&self.held_by_rules)).chain(accounts)
+    }
+}
+
+/// For whom a budget holds its memory.
+#[derive(Debug, Clone)]
+struct Holder {
+    is_rule: bool,
+    /// `None` for the node's own reads.
+    account: Option<Arc<JobAccount>>,
 }
 
 /// Tenant limits on the data a query may read.
@@ -98,7 +131,7 @@ impl QueryScope {
 #[derive(Debug)]
 pub struct QueryBudget {
     node_budget: Arc<NodeBudget>,
-    is_rule: bool,
+    holder: Holder,
     scope: QueryScope,
     pub reader: Reader,
     held: AtomicU64,
@@ -115,7 +148,7 @@ impl QueryBudget {
     pub fn new(node_budget: Arc<NodeBudget>, limit: u64, cancel: CancelToken) -> Self {
         Self {
             node_budget,
-            is_rule: RuleQuery::current().is_some(),
+            holder: Holder { is_rule: RuleQuery::current().is_some(), account: None },
             scope: QueryScope::default(),
             reader: Reader::UNRESTRICTED,
             held: AtomicU64::new(0),
@@ -152,7 +185,15 @@ impl QueryBudget {
 
     /// A separate budget within the node's, which is cancelled with this one. It has no scope.
     pub(crate) fn with_own_limit(&self, limit: u64) -> Self {
-        Self::new(Arc::clone(&self.node_budget), limit, self.cancel.clone()).for_reader(&self.reader)
+        let mut budget = Self::new(Arc::clone(&self.node_budget), limit, self.cancel.clone());
+        budget.holder = self.holder.clone();
+        budget.for_reader(&self.reader)
+    }
+
+    /// Counts the query's memory towards its tenant and user.
+    pub(crate) fn held_by(mut self, account: Arc<JobAccount>) -> Self {
+        self.holder.account = Some(account);
+        self
     }
 
     /// Restricts the query to the series that `reader` may see.
@@ -210,7 +251,7 @@ impl QueryBudget {
 
     pub fn release(&self, bytes: u64) {
         self.held.fetch_sub(bytes, Ordering::Relaxed);
-        self.node_budget.release(bytes, self.is_rule);
+        self.node_budget.release(bytes, &self.holder);
     }
 
     /// Runs `work` with a callback that charges a number of bytes and returns whether they fit the budget.
@@ -234,13 +275,14 @@ impl QueryBudget {
     fn add(&self, bytes: u64) -> Result<(), Error> {
         work_limit::spend((bytes / BYTES_PER_UNIT) as usize);
         let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let (node_held, fits_node) = self.node_budget.add(bytes, self.is_rule);
+        self.node_budget.add(bytes, &self.holder);
         let memory = &self.node_budget.memory;
-        let need = if self.is_rule { Need::Routine } else { memory.need_of(held as usize) };
+        let need = if self.holder.is_rule { Need::Routine } else { memory.need_of(held as usize) };
         let message = if held > self.limit {
             let advice = "it is stopped there; aggregate earlier, select fewer series or steps, or raise the limit";
             format!("query holds {held} bytes, query.max_bytes is {}: {advice}", self.limit)
-        } else if !fits_node {
+        } else if self.node_budget.room(&self.holder) < 0 {
+            let node_held = self.node_budget.held.load(Ordering::Relaxed);
             let limit = self.node_budget.limit;
             format!("queries of this node hold {node_held} bytes, query.max_total_bytes is {limit}: try again later")
         } else if let Err(shortage) = memory.admit(bytes as usize, need) {
@@ -257,8 +299,8 @@ impl QueryBudget {
     pub fn set_held(&self, bytes: u64) {
         let before = self.held.swap(bytes, Ordering::Relaxed);
         // Add first: the total may briefly be too high, but never wraps.
-        self.node_budget.add(bytes, self.is_rule);
-        self.node_budget.release(before, self.is_rule);
+        self.node_budget.add(bytes, &self.holder);
+        self.node_budget.release(before, &self.holder);
         self.peak.fetch_max(bytes, Ordering::Relaxed);
     }
 
@@ -274,10 +316,7 @@ impl QueryBudget {
 
     /// Bytes that can be charged now, under the limits of both query and node.
     pub(crate) fn available(&self) -> u64 {
-        let NodeBudget { held, held_by_rules, limit, .. } = &*self.node_budget;
-        let reserve = if self.is_rule { limit / RULE_RESERVE_DIVISOR } else { 0 };
-        let in_reserve = reserve.saturating_sub(held_by_rules.load(Ordering::Relaxed));
-        self.remaining().min(limit.saturating_sub(held.load(Ordering::Relaxed)).max(in_reserve))
+        self.node_budget.room(&self.holder).clamp(0, self.remaining().into()) as u64
     }
 
     /// Peak number of bytes charged.
@@ -366,7 +405,7 @@ impl Meter for QueryBudget {
 
 impl Drop for QueryBudget {
     fn drop(&mut self) {
-        self.node_budget.release(*self.held.get_mut(), self.is_rule);
+        self.node_budget.release(*self.held.get_mut(), &self.holder);
     }
 }
 
@@ -379,6 +418,7 @@ pub(crate) fn cancellable(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Mat
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::jobs::accounts::Accounts;
     use crate::rule::call_with_rule;
     use metrolith_promql::exec::control::{Budget, Limits};
 
@@ -411,6 +451,26 @@ mod tests {
         rule.set_held(5);
         drop(rule);
         assert_eq!(node_budget.held_by_rules.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn a_user_who_holds_all_memory_does_not_fail_the_small_queries_of_others() {
+        let (node_budget, accounts) = (NodeBudget::new(8000), Accounts::default());
+        let query = |owner| budget(&node_budget, 8000).held_by(accounts.job_of(owner));
+        let flood = query("a/ada");
+        flood.charge(8000).unwrap();
+        assert!(query("a/ada").charge(1).is_err(), "one user gets the whole budget, and no more");
+        let others = ["a/bob", "a/cem", "b/eve", "c/fay"].map(query);
+        let taken = others.each_ref().map(|other| {
+            let available = other.available();
+            assert!(other.charge(available + 1).unwrap_err().message.contains("query.max_total_bytes"));
+            other.charge(available).map(|()| available).unwrap()
+        });
+        assert_eq!(taken, [250, 125, 312, 156]);
+        flood.release(500);
+        assert!(flood.charge(1).is_err(), "what the flood releases goes to the others");
+        drop((flood, others));
+        assert_eq!(query("a/ada").available(), 8000);
     }
 
     #[test]

@@ -1,12 +1,12 @@
-//! Runs every read as a job: registered, under a permit, with a timeout, and on a thread unless it is `small`.
+//! Runs every read as a job: registered, in a slot, with a timeout, and on a thread unless it is `small`.
 //!
 //! *Invariants:*
-//! - At most `max_concurrency` jobs run, plus as many shares of other nodes' queries. Shares have their own
-//!   permits, so two nodes whose queries wait for each other's shares cannot deadlock.
-//! - Rules and their shares have further permits, which no other query takes. So do the jobs that read other
-//!   servers (`servers::slots`).
-//! - Tenants are served round-robin; the timeout includes time in the queue.
-//! - A job that times out, is cancelled or is abandoned (its future is dropped) returns at once, but keeps its permit
+//! - Shares of other nodes' queries have their own slots, so two nodes whose queries wait for each other's shares
+//!   cannot deadlock.
+//! - Rules and their shares have further slots, which no other query takes. So do the jobs that read other servers
+//!   (`servers::slots`).
+//! - The timeout includes time in the queue.
+//! - A job that times out, is cancelled or is abandoned (its future is dropped) returns at once, but keeps its slot
 //!   until its thread ends.
 //! - Every job is counted once, and logged if slow, however it ends.
 //!
@@ -24,7 +24,8 @@ use tokio::sync::OnceCell;
 
 use super::active::{ActiveQuery, JobOutcome, JobOutput, QueryCost, QueryJob, QueryKind};
 use super::budget::{QueryBudget, QueryScope};
-use super::permits::Permits;
+use super::scheduler::Claim;
+use super::slots::{Slot, Slots};
 pub use crate::error::Interrupted;
 use crate::frontend::Queries;
 use crate::querier::Querier;
@@ -34,13 +35,9 @@ use crate::stats::top::{Reads, Run};
 use crate::storage::heads::{LocalShards, behind};
 use crate::storage::source::unless_cancelled;
 use metrolith_catalog::store::fetch_stats::with_fetch_stats;
-use metrolith_env::warm_threads::WarmThreads;
 use metrolith_env::work::WaitFor;
 use metrolith_model::error::Error;
-use metrolith_model::work_limit;
-
-/// The threads of all jobs. Permits limit their number.
-static THREADS: WarmThreads = WarmThreads::new("query", Duration::from_secs(10));
+use metrolith_model::{TenantId, work_limit};
 
 tokio::task_local! {
     static SHARED_BARRIER: Arc<OnceCell<Arc<LocalShards>>>;
@@ -64,14 +61,18 @@ type WorkFn = Box<dyn FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Finis
 struct Finished {
     result: Box<dyn Any + Send>,
     is_ok: bool,
+    /// The work that it took (`model::work_limit`).
+    units: u64,
 }
 
 fn erase<T: Send + 'static, E: Send + 'static>(
     work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
 ) -> WorkFn {
     Box::new(|querier, active, runtime| {
+        let units_before = work_limit::spent();
         let result = work(querier, active, runtime);
-        Finished { is_ok: result.is_ok(), result: Box::new(result) }
+        let units = work_limit::spent().wrapping_sub(units_before);
+        Finished { is_ok: result.is_ok(), result: Box::new(result), units }
     })
 }
 
@@ -94,14 +95,14 @@ impl<T: Send + 'static, E: Send + 'static> Work<T, E> {
 }
 
 impl Queries {
-    /// Whether a client's query is waiting for a permit.
+    /// Whether a client's query is waiting for a slot.
     pub fn is_saturated(&self) -> bool {
-        self.permits.has_waiting_clients()
+        self.slots.has_waiting_clients()
     }
 
     /// The clients' queries that run or wait.
     pub fn load(&self) -> usize {
-        self.permits.clients()
+        self.slots.clients()
     }
 
     /// Runs `work` as a job.
@@ -165,7 +166,9 @@ impl Queries {
         if outcome.is_err() && self.is_shutting_down.load(Ordering::SeqCst) {
             outcome = Err(Interrupted::ShuttingDown.into());
         }
-        record_work(active.cost.lock().work());
+        // A lower bound on the duration that leaves out all waits for leaders. Helpers can make CPU time exceed it.
+        let cpu = active.claim.account.cpu().min(self.clock.monotonic().saturating_sub(active.since));
+        record_work(active.cost.lock().evaluate.max(cpu));
         match &outcome {
             Ok(_) => recorder.end(JobOutcome::Succeeded),
             Err(e) => recorder.end(JobOutcome::Failed(&e.to_string())),
@@ -202,9 +205,18 @@ impl Queries {
         let now = (self.clock.now_ms(), self.clock.monotonic());
         let limit = self.options.limits.max_bytes as u64;
         let scope = QueryScope::of(&self.querier.config.limits_of(&job.tenant), now.0);
-        self.active.begin(job, now, |cancel| {
-            QueryBudget::new(Arc::clone(&self.node_budget), limit, cancel).within(scope).for_reader(reader)
+        let claim = self.claim(&job.tenant);
+        let account = Arc::clone(&claim.account);
+        self.active.begin(job, claim, now, |cancel| {
+            let budget = QueryBudget::new(Arc::clone(&self.scheduler.memory), limit, cancel);
+            budget.within(scope).for_reader(reader).held_by(account)
         })
+    }
+
+    pub(crate) fn claim(&self, tenant: &TenantId) -> Claim {
+        let Querier { config, shards, meta, .. } = &*self.querier;
+        let has_data = |member: &TenantId| config.reads_servers(member) || shards.has_data(&meta.current(), member);
+        self.scheduler.claim(tenant, || tenant.members().iter().any(has_data))
     }
 
     #[metrolith_macros::boxed]
@@ -222,7 +234,7 @@ impl Queries {
         // A client disconnect drops this future, and the guard with it.
         let guard = CancelOnDrop(Some(active));
         let outcome = tokio::select! {
-            outcome = self.run_with_permit(active, work) => outcome,
+            outcome = self.run_in_slot(active, work) => outcome,
             () = tokio::time::sleep(timeout) => {
                 // `cancel` stops the evaluation thread; `stop` wakes the tasks that wait for it.
                 active.cancel.time_out();
@@ -235,53 +247,73 @@ impl Queries {
         outcome
     }
 
-    async fn run_with_permit(&self, active: &Arc<ActiveQuery>, work: ErasedWork) -> Result<Finished, Interrupted> {
-        let (mut barrier, mut queued_at) = (None, active.since);
+    async fn run_in_slot(&self, active: &Arc<ActiveQuery>, work: ErasedWork) -> Result<Finished, Interrupted> {
+        let mut barrier = None;
         if let Ok(shared) = SHARED_BARRIER.try_with(Arc::clone) {
-            // Before the permit, which would lie idle for a round trip.
+            // Before the slot, which would lie idle for a round trip.
             barrier = Some(Arc::clone(Box::pin(shared.get_or_init(|| self.querier.pass_barrier())).await));
-            queued_at = self.clock.monotonic();
-            active.record_cost(|s| s.prepare += queued_at.saturating_sub(active.since));
+            active.record_cost(|cost| cost.prepare += self.clock.monotonic().saturating_sub(active.since));
         }
-        let new = || Permits::new(self.options.concurrency, self.options.queue);
-        let permits = match active.job.kind {
-            QueryKind::Fragment => self.fragment_permits.clone(),
-            _ => self.querier.server_permits(&active.job, &active.budget, new).unwrap_or_else(|| self.permits.clone()),
+        let slot = self.await_slot(active).await?;
+        let ErasedWork { run, key, attempt } = work;
+        let querier = Arc::clone(&self.querier);
+        let own = Arc::clone(active);
+        let runtime = Handle::current();
+        let rule = RuleQuery::current();
+        let execute = move |run: WorkFn, barrier| {
+            behind(barrier, || call_with_rule(rule.clone(), || run(&querier, &own, &runtime)))
         };
-        let permit = permits.acquire(&active.job.tenant).await.map_err(Interrupted::QueueFull)?;
-        active.record_cost(|s| s.queue = self.clock.monotonic().saturating_sub(queued_at));
-        let (querier, clock, small) = (Arc::clone(&self.querier), Arc::clone(&self.clock), Arc::clone(&self.small));
-        let (ErasedWork { run, key, attempt }, runtime, rule, own) =
-            (work, Handle::current(), RuleQuery::current(), Arc::clone(active));
-        let measured = move |run: WorkFn| {
-            let (cpu_before, units_before) = (clock.thread_cpu(), work_limit::spent());
-            let outcome = call_with_rule(rule.clone(), || run(&querier, &own, &runtime));
-            let cpu = clock.thread_cpu().zip(cpu_before).map(|(now, before)| now.saturating_sub(before));
-            own.record_cost(|s| s.cpu = cpu);
-            if let Some(key) = key {
-                small.record(key, cpu.filter(|_| outcome.is_ok), work_limit::spent().wrapping_sub(units_before));
-            }
-            outcome
+        let claim = &active.claim;
+        let remember = |finished: &Finished, cpu_before| {
+            let cpu = finished.is_ok.then(|| claim.account.cpu().saturating_sub(cpu_before));
+            key.inspect(|key| self.small.record(*key, cpu, finished.units));
         };
         if let Some((key, (attempt, units))) = key.zip(attempt) {
             // The attempt cannot wait for other nodes.
             barrier = Some(self.querier.pass_barrier().await);
-            if let Some(outcome) = self.small.attempt(key, units, || behind(barrier.clone(), || measured(attempt))) {
-                return Ok(outcome);
+            let attempt = || self.small.attempt(key, units, || execute(attempt, barrier.clone()));
+            if let Some(finished) = claim.spare_worker().and_then(|_worker| claim.inline(attempt)) {
+                remember(&finished, Duration::ZERO);
+                return Ok(finished);
             }
             active.budget.set_held(0);
-            active.record_cost(|s| *s = QueryCost { queue: s.queue, ..QueryCost::default() });
+            active.record_cost(|cost| *cost = QueryCost { queue: cost.queue, ..QueryCost::default() });
         }
-        // Decoding and evaluation are CPU-bound. The permit and memory are held until the thread ends, which for a
-        // cancelled job is after its response.
-        let blocking_task = move || {
-            let _permit = permit;
-            behind(barrier, || measured(run))
-        };
-        THREADS.run(blocking_task).await.map_err(|e| {
+        let cpu_before = claim.account.cpu();
+        // The slot and memory are held until the thread ends, which for a cancelled job is after its response.
+        let finished = claim.on_thread(move || {
+            let _slot = slot;
+            execute(run, barrier)
+        });
+        finished.await.inspect(|finished| remember(finished, cpu_before)).map_err(|e| {
             tracing::error!(error = %e, "cannot run a query");
             Interrupted::Lost
         })
+    }
+
+    async fn await_slot(&self, active: &ActiveQuery) -> Result<Slot, Interrupted> {
+        let new = || Slots::new(self.options.concurrency, self.options.queue);
+        let slots = match active.job.kind {
+            QueryKind::Fragment => self.fragment_slots.clone(),
+            _ => self.querier.server_slots(&active.job, &active.budget, new).unwrap_or_else(|| self.slots.clone()),
+        };
+        let _timer = QueueTimer { queries: self, active, since: self.clock.monotonic() };
+        slots.acquire(&active.claim.account).await.map_err(Interrupted::QueueFull)
+    }
+}
+
+/// Records a job's time in the queue, also if the job ends there.
+struct QueueTimer<'a> {
+    queries: &'a Queries,
+    active: &'a ActiveQuery,
+    since: Duration,
+}
+
+impl Drop for QueueTimer<'_> {
+    fn drop(&mut self) {
+        let wait = self.queries.clock.monotonic().saturating_sub(self.since);
+        self.active.record_cost(|cost| cost.queue = wait);
+        self.active.claim.account.add_wait(wait);
     }
 }
 

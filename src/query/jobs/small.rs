@@ -3,19 +3,16 @@
 //!
 //! *Terms:* a job is *small* if it took little CPU time when the same text was last asked, with as many steps.
 //!
-//! *Invariants:* small jobs cannot hold up writes. They take at most half the workers, never wait there, and may do
+//! *Invariants:* small jobs cannot hold up writes. They never wait on a worker, and may do
 //! only about twice the work of their last run. Beyond that, they begin again on a thread.
 //!
-//! *Not here:* running a job (`query::jobs::job`), counting work (`model::work_limit`).
+//! *Not here:* running a job (`query::jobs::job`), which workers are spare (`scheduler`), counting work (`model::work_limit`).
 
 use std::hash::BuildHasher;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 
 use super::active::QueryJob;
 use metrolith_model::work_limit;
@@ -40,16 +37,11 @@ struct LastRun {
 pub(crate) struct SmallJobs {
     hasher: RandomState,
     last_runs: Mutex<Vec<LastRun>>,
-    workers: OnceLock<Semaphore>,
 }
 
 impl Default for SmallJobs {
     fn default() -> Self {
-        Self {
-            hasher: RandomState::default(),
-            last_runs: Mutex::new(vec![LastRun::default(); SLOTS]),
-            workers: OnceLock::new(),
-        }
+        Self { hasher: RandomState::default(), last_runs: Mutex::new(vec![LastRun::default(); SLOTS]) }
     }
 }
 
@@ -63,13 +55,11 @@ impl SmallJobs {
     /// The work that an attempt at this job may do; `None` if the job needs a thread.
     pub(super) fn allowance(&self, key: u64) -> Option<u64> {
         let last = self.last_runs.lock()[key as usize % SLOTS];
-        (last.key == key && last.delay == 0 && self.workers().available_permits() > 0)
-            .then_some(2 * u64::from(last.units) + SPARE_UNITS)
+        (last.key == key && last.delay == 0).then_some(2 * u64::from(last.units) + SPARE_UNITS)
     }
 
     /// Runs `work` on this worker, unless it turns out to need a thread.
     pub(super) fn attempt<T>(&self, key: u64, units: u64, work: impl FnOnce() -> T) -> Option<T> {
-        let _worker = self.workers().try_acquire().ok()?;
         let outcome = work_limit::attempt(units, work);
         if outcome.is_none() {
             self.last_runs.lock()[key as usize % SLOTS].delay = RUNS_AFTER_FAILURE;
@@ -77,6 +67,7 @@ impl SmallJobs {
         outcome
     }
 
+    /// `cpu` is `None` if the run has failed.
     pub(super) fn record(&self, key: u64, cpu: Option<Duration>, units: u64) {
         let last = &mut self.last_runs.lock()[key as usize % SLOTS];
         // The second run of a selector fills caches (`query::cache::repeated`).
@@ -84,18 +75,14 @@ impl SmallJobs {
         let units = u32::try_from(units).ok().filter(|_| cpu.is_some_and(|cpu| cpu <= MAX_CPU));
         *last = LastRun { key, units: units.unwrap_or(0), delay: delay.max(u8::from(units.is_none())) };
     }
-
-    fn workers(&self) -> &Semaphore {
-        self.workers.get_or_init(|| Semaphore::new(Handle::current().metrics().num_workers() / 2))
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_job_is_attempted_while_it_stays_small_and_a_worker_is_spare() {
+    #[test]
+    fn a_job_is_attempted_while_it_stays_small() {
         let jobs = SmallJobs::default();
         let after = |cpu_ms| {
             jobs.record(7, Some(Duration::from_millis(cpu_ms)), 500);
@@ -103,13 +90,8 @@ mod tests {
         };
         assert_eq!([1, 1, 50, 1].map(after), [None, Some(2000), None, Some(2000)]);
         assert_eq!(jobs.allowance(7 + SLOTS as u64), None);
-        assert_eq!(jobs.attempt(7, 2000, || jobs.attempt(7, 2000, || ())), Some(None));
+        assert_eq!(jobs.attempt(7, 2000, || ()), Some(()));
         assert_eq!(jobs.attempt(7, 2000, || work_limit::spend(2000)), None);
         assert_eq!((1..=u8::MAX).find(|_| after(1).is_some()), Some(RUNS_AFTER_FAILURE));
-    }
-
-    #[tokio::test]
-    async fn the_only_worker_runs_no_job() {
-        assert_eq!(SmallJobs::default().attempt(7, 2000, || ()), None);
     }
 }

@@ -21,6 +21,7 @@ use super::external::{all_outgoing, for_stored_series};
 use crate::evaluation::resolution::Resolution;
 use crate::frontend::{Queries, check_length};
 use crate::jobs::active::{ActiveQuery, JobOutput, QueryJob};
+use crate::jobs::origin::{Origin, with_origin};
 use crate::reader::Reader;
 use crate::storage::rollups::EXPIRED_WARNING;
 use crate::storage::source::TenantSource;
@@ -95,7 +96,7 @@ impl Queries {
         let (frames, receiver) = mpsc::channel(BUFFERED_FRAMES);
         let (this, error_sender) = (Arc::clone(self), frames.clone());
         let reader = Reader { is_server: true, ..reader.clone() };
-        spawn(async move {
+        spawn(with_origin(Origin::current(), async move {
             let work = this.job(&reader, job, None, move |querier, active, runtime| {
                 let source = querier.source(active).with_rollups(resolution == Resolution::Auto);
                 queries.into_iter().enumerate().try_for_each(|(index, query)| {
@@ -114,7 +115,7 @@ impl Queries {
                 // The receiver may be gone, in which case the error is irrelevant.
                 let _ = error_sender.send(Err(e)).await;
             }
-        });
+        }));
         receiver
     }
 }

@@ -3,7 +3,7 @@
 //! *Invariants:*
 //! - A share uses the same engine, heads, blocks and node budget as local queries.
 //! - Replicas wait for a read index, so every write acknowledged before the request is visible.
-//! - A share sends no shares, and reads of remote heads have their own permits, so nodes cannot deadlock.
+//! - A share sends no shares, and reads of remote heads have their own slots, so nodes cannot deadlock.
 //! - The caller receives a message at least every [`KEEPALIVE_INTERVAL`]; dropping the stream cancels the evaluation.
 //!
 //! *Not here:* the other end (`client`), the connection (`api::grpc`).
@@ -22,6 +22,7 @@ use super::request::{Request, VERSION};
 use crate::evaluation::stage_timer::StageTimer;
 use crate::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries, QueryEvaluator};
 use crate::jobs::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
+use crate::jobs::origin::{Origin, with_origin};
 use crate::querier::Querier;
 use crate::remote::wire::{EvaluateRpc, compress, decompress};
 use crate::rule::{RuleQuery, marked_request, with_rule};
@@ -55,7 +56,8 @@ impl Queries {
     /// Serves another node's `Evaluate` request. The last message may carry a failure.
     pub fn evaluate(self: &Arc<Self>, request: EvaluateRequest) -> BoxStream<'static, EvaluateReply> {
         let this = Arc::clone(self);
-        let work = with_rule(RuleQuery::current(), async move { this.replies(request).await }).boxed();
+        let work = with_origin(Origin::current(), async move { this.replies(request).await });
+        let work = with_rule(RuleQuery::current(), work).boxed();
         stream::unfold(StreamState::Working(work), serve).boxed()
     }
 

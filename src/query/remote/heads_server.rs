@@ -17,10 +17,13 @@ use futures::{FutureExt, StreamExt};
 
 use super::heads_client::ReadHeadRpc;
 use super::wire::{DecodedHeadQuery, pack};
-use crate::jobs::budget::{NodeBudget, QueryBudget, cancellable};
-use crate::jobs::permits::Permits;
+use crate::jobs::accounts::JobAccount;
+use crate::jobs::budget::{QueryBudget, cancellable};
+use crate::jobs::origin::{Origin, call_with_origin, with_origin};
+use crate::jobs::scheduler::Scheduler;
+use crate::jobs::slots::Slots;
 use crate::rule::{RuleQuery, marked_request, with_rule};
-use metrolith_env::work;
+use metrolith_env::{LongLock, rng};
 use metrolith_formats::proto::v1::{Failure, HeadFloors, ReadHeadReply, ReadHeadRequest};
 use metrolith_ingest::Shards;
 use metrolith_ingest::shard::ingester::Shard;
@@ -34,13 +37,13 @@ use metrolith_storage::head::{HeadPart, HeadReader};
 /// Timeout for the read index. The caller then tries another replica, and may retry this one later.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Serves `ReadHead` requests. Clones share the budget and permits.
+/// Serves `ReadHead` requests. Clones share the slots.
 #[derive(Clone)]
 pub struct HeadServer {
     shards: Shards,
-    node: Arc<NodeBudget>,
+    scheduler: Arc<Scheduler>,
     /// Limits concurrent extractions.
-    permits: Permits,
+    slots: Slots,
 }
 
 /// An extracted part and the budget it is charged to.
@@ -62,13 +65,13 @@ impl Drop for ExtractionGuard {
 
 impl HeadServer {
     /// Serves up to `concurrency` requests at a time. The queue is unbounded: the callers limit their own concurrency.
-    pub fn new(shards: Shards, node: Arc<NodeBudget>, concurrency: usize) -> Self {
-        Self { shards, node, permits: Permits::new(concurrency, usize::MAX) }
+    pub fn new(shards: Shards, scheduler: Arc<Scheduler>, concurrency: usize) -> Self {
+        Self { shards, scheduler, slots: Slots::new(concurrency, usize::MAX) }
     }
 
-    /// The node's memory budget, shared with its queries.
-    pub fn budget(&self) -> &Arc<NodeBudget> {
-        &self.node
+    /// The node's scheduler, shared with its queries.
+    pub fn scheduler(&self) -> &Arc<Scheduler> {
+        &self.scheduler
     }
 
     /// Streams the requested part. The last reply may carry a failure.
@@ -80,7 +83,7 @@ impl HeadServer {
                 Err(e) => stream::iter([failure(&e)]).right_stream(),
             }
         };
-        with_rule(RuleQuery::current(), replies).into_stream().flatten().boxed()
+        with_rule(RuleQuery::current(), with_origin(Origin::current(), replies)).into_stream().flatten().boxed()
     }
 
     async fn extract(&self, request: ReadHeadRequest) -> Result<ExtractedPart, Error> {
@@ -93,22 +96,29 @@ impl HeadServer {
             tokio::time::timeout(shard.group.timing().deadline(READ_INDEX_TIMEOUT), shard.group.read_index()).await;
         let no_leader = |_| Error::new(Kind::Unavailable, format!("{} has no reachable leader", group.name()));
         index.map_err(no_leader)?.map_err(|e| Error::new(e.kind(), e.to_string()))?;
-        let permit = self.permits.acquire(&query.tenant).await?;
+        let claim =
+            self.scheduler.claim(&query.tenant, || shard.state.lock_read().head.tenant_stats(&query.tenant).is_some());
+        let slot = self.slots.acquire(&claim.account).await?;
         let cancel = CancelToken::default();
-        let budget = QueryBudget::new(Arc::clone(&self.node), max_bytes, cancel.clone());
+        let budget = QueryBudget::new(Arc::clone(&self.scheduler.memory), max_bytes, cancel.clone());
+        let budget = budget.held_by(Arc::clone(&claim.account));
         let _guard = ExtractionGuard(cancel);
-        let extraction = work::offload(async move {
-            let _permit = permit;
+        let extraction = move || {
+            let _slot = slot;
             extract(&shard, &query, budget)
-        });
-        extraction.await.map_err(|e| Error::new(Kind::Internal, format!("extract head part: {e}")))?
+        };
+        // With a thread, equal seeds of a simulation would not give the same order of events.
+        if rng::is_seeded() {
+            return extraction();
+        }
+        claim.on_thread(extraction).await.map_err(|e| Error::new(Kind::Internal, format!("extract head part: {e}")))?
     }
 }
 
 fn extract(shard: &Shard, query: &DecodedHeadQuery, budget: QueryBudget) -> Result<ExtractedPart, Error> {
     let matchers = cancellable(&query.matchers, &budget);
     let (part, floors) = {
-        let mut locked = LockedShard(shard.state.read());
+        let mut locked = LockedShard(shard.state.lock_read());
         let admit = |bytes: usize| budget.charge(bytes as u64);
         let mut head = HeadReader::new(&mut locked, &query.tenant);
         let part = head.reduced_part((query.kind(), query.reduction()), &matchers, query.range, admit)?;
@@ -147,7 +157,8 @@ fn failure(e: &Error) -> ReadHeadReply {
 pub fn read_head_rpc(peers: Peers, local: HeadServer) -> ReadHeadRpc {
     Arc::new(move |node, request| {
         if peers.me().is_some_and(|me| me.node == node) {
-            return local.serve(request).map(Ok).boxed();
+            let origin = JobAccount::running().map(|job| Arc::clone(&job.origin)).unwrap_or_default();
+            return call_with_origin(origin, || local.serve(request)).map(Ok).boxed();
         }
         let (client, request) = (peers.client(node), marked_request(request));
         let replies = async move {

@@ -56,7 +56,7 @@ impl Fixture {
         let mut registry = Registry::default();
         Self {
             cache: Arc::new(ResultsCache::new(capacity, Metrics::register(&mut registry))),
-            active: ActiveQueries::new(0).begin(job, (0, Duration::ZERO), budget),
+            active: ActiveQueries::new(0).begin(job, crate::Claim::alone(), (0, Duration::ZERO), budget),
             registry,
             y_start: 100,
             annotated: false,

@@ -19,7 +19,7 @@ use super::description::{BUILD_INFO, Description};
 use super::matrix::Matrix;
 use super::server::{Form, Server, failure};
 use crate::jobs::budget::{NodeBudget, QueryBudget};
-use crate::jobs::permits::Permits;
+use crate::jobs::slots::Slots;
 use crate::probe::Probe;
 use crate::querier::Querier;
 use metrolith_config::remote_read::{RemoteRead, ServerConfig};
@@ -60,7 +60,7 @@ pub(super) struct KnownServer {
     requests: Mutex<Requests>,
     probe: Probe,
     /// For the jobs that read only its replica set, and for those that read others too.
-    pub permits: std::sync::OnceLock<[Permits; 2]>,
+    pub slots: std::sync::OnceLock<[Slots; 2]>,
 }
 
 #[derive(Default)]
@@ -112,7 +112,7 @@ impl Servers {
             jobs: Mutex::default(),
             requests: Mutex::default(),
             probe: Probe::default(),
-            permits: std::sync::OnceLock::new(),
+            slots: std::sync::OnceLock::new(),
         });
         all.push(Arc::clone(&new));
         new

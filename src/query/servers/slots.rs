@@ -1,28 +1,23 @@
-//! Chooses the permits of a job that may wait for other servers.
+//! Chooses the slots of a job that may wait for other servers.
 //!
-//! *Invariants:* a job waits among those of the slowest server that it reads. So a slow server fills only the permits
+//! *Invariants:* a job waits among those of the slowest server that it reads. So a slow server fills only the slots
 //! of its own readers. Jobs that read one replica set do not share them with those that read several.
 //!
-//! *Not here:* the permits themselves (`jobs::permits`).
+//! *Not here:* the slots themselves (`jobs::slots`).
 
 use std::sync::Arc;
 
 use super::known::KnownServer;
 use crate::jobs::active::QueryJob;
 use crate::jobs::budget::QueryBudget;
-use crate::jobs::permits::Permits;
+use crate::jobs::slots::Slots;
 use crate::querier::Querier;
 use crate::storage::federated::Branch;
 use metrolith_model::TenantId;
 
 impl Querier {
     /// `None` if the job asks no server.
-    pub(crate) fn server_permits(
-        &self,
-        job: &QueryJob,
-        budget: &QueryBudget,
-        new: impl Fn() -> Permits,
-    ) -> Option<Permits> {
+    pub(crate) fn server_slots(&self, job: &QueryJob, budget: &QueryBudget, new: impl Fn() -> Slots) -> Option<Slots> {
         let sources = &job.reach.sources;
         if budget.reader.is_server || !sources.iter().chain([&job.tenant]).any(|it| self.config.reads_servers(it)) {
             return None;
@@ -40,7 +35,7 @@ impl Querier {
         }
         let slowest = sets.iter().flatten().max_by_key(|known| known.delay())?;
         let reads_several = sets.iter().any(|set| !Arc::ptr_eq(&set[0], &sets[0][0]));
-        Some(slowest.permits.get_or_init(|| [new(), new()])[usize::from(reads_several)].clone())
+        Some(slowest.slots.get_or_init(|| [new(), new()])[usize::from(reads_several)].clone())
     }
 
     pub(super) fn secondaries_of(&self, tenant: &TenantId) -> Vec<Vec<Arc<KnownServer>>> {

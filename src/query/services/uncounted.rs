@@ -116,7 +116,7 @@ impl Queries {
     }
 
     fn summary_reader(&self) -> StoredReader {
-        let (querier, node) = (Arc::clone(&self.querier), Arc::clone(&self.node_budget));
+        let (querier, node) = (Arc::clone(&self.querier), Arc::clone(&self.scheduler.memory));
         StoredReader { max_bytes: querier.config.query.max_bytes.0, querier, node }
     }
 }

@@ -29,6 +29,7 @@ impl SlowLog {
             return;
         }
         let (cost, fetched) = (*active.cost.lock(), active.fetched.totals());
+        let account = &active.claim.account;
         let ms = |d: Duration| d.as_millis() as u64;
         let (start, end, step) = match active.job.times {
             Some(Times::Instant(t)) => (Some(t), Some(t), None),
@@ -45,6 +46,9 @@ impl SlowLog {
             target: "metrolith::query::slow",
             id = %active.id,
             tenant = active.job.tenant.as_str(),
+            caller = account.origin.caller.as_deref(),
+            dashboard = account.origin.dashboard.as_deref(),
+            panel = account.origin.panel.as_deref(),
             kind = active.job.kind.as_str(),
             query = truncate_text(&active.job.text),
             start_ms = start,
@@ -56,7 +60,8 @@ impl SlowLog {
             queue_ms = ms(cost.queue),
             prepare_ms = ms(cost.prepare),
             evaluate_ms = ms(cost.evaluate),
-            cpu_ms = cost.cpu.map(ms),
+            paused_ms = ms(account.wait().saturating_sub(cost.queue)),
+            cpu_ms = ms(account.cpu()),
             series = cost.series,
             samples = cost.samples,
             cached_steps = cost.cached_steps,

@@ -20,6 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::slow::truncate_text;
 use crate::jobs::active::{ActiveQuery, JobOutcome, QueryId, QueryKind};
+use crate::jobs::origin::Origin;
 use metrolith_model::TenantId;
 use metrolith_model::cold::ColdSort;
 use metrolith_model::time::{DAY_MS, HOUR_MS};
@@ -28,8 +29,12 @@ use metrolith_promql::exec::Times;
 /// How long finished queries are kept.
 pub const HISTORY_MS: i64 = DAY_MS;
 const PERIOD_BYTES: usize = 1 << 20;
-/// Upper bound of an entry's memory apart from its text: the map's node, the tenant, the caller and the error.
-const ENTRY_BYTES: usize = 1024;
+/// Upper bound of an entry's memory apart from its text: the map's node, the tenant and the error.
+const ENTRY_BYTES: usize = 896;
+/// The memory of a [`CallerTotals`] and its origin, apart from their names.
+const CALLER_BYTES: usize = 160;
+/// The callers that are listed for one query. A further one replaces the cheapest.
+pub const MAX_CALLERS: usize = 32;
 const MAX_ERROR_BYTES: usize = 256;
 /// Clients can invent tenants, so a period tells only this many apart.
 const MAX_MARKED_TENANTS: usize = 10_000;
@@ -79,24 +84,35 @@ pub struct QueryTotals {
     pub bucket_bytes: u64,
     /// Arrival of the run that ended last, in Unix milliseconds.
     pub last_run_ms: i64,
-    pub last_caller: Option<Arc<str>>,
+    pub last_origin: Arc<Origin>,
     pub last_times: Option<Times>,
     /// The error of the last run that failed.
     pub last_error: Option<Arc<str>>,
+    pub callers: Vec<CallerTotals>,
+}
+
+/// The runs of one query by one caller, from one panel.
+#[derive(Debug, Clone)]
+pub struct CallerTotals {
+    pub origin: Arc<Origin>,
+    pub count: u64,
+    pub total_time: Duration,
 }
 
 /// The queries of some periods.
 pub struct QueryHistory {
-    /// Start of the first period, in Unix milliseconds.
+    /// Start of the first period, or of the process if that is later, in Unix milliseconds.
     pub start_ms: i64,
     /// Whether no query was dropped to make room.
     pub is_complete: bool,
     pub queries: Vec<QueryTotals>,
 }
 
-/// The periods, oldest first. They are copied on write, so that readers need not hold the lock.
-#[derive(Default)]
-pub struct TopQueries(Mutex<VecDeque<Arc<Period>>>);
+pub struct TopQueries {
+    started_ms: i64,
+    /// Oldest first. They are copied on write, so that readers need not hold the lock.
+    periods: Mutex<VecDeque<Arc<Period>>>,
+}
 
 /// The tenant, the kind and the hash of the whole text.
 type QueryKey = (TenantId, &'static str, u64);
@@ -119,6 +135,10 @@ struct TenantMarks {
 }
 
 impl TopQueries {
+    pub(crate) fn new(now_ms: i64) -> Self {
+        Self { started_ms: now_ms, periods: Mutex::default() }
+    }
+
     /// Adds a run of the job `active` that ended at `now_ms`.
     pub(crate) fn record(&self, active: &ActiveQuery, run: Run<'_>, now_ms: i64) {
         let job = &active.job;
@@ -128,7 +148,7 @@ impl TopQueries {
         }
         let key = (job.tenant.clone(), job.kind.as_str(), xxh3_64(run.text.as_bytes()));
         let (run, start_ms) = (QueryTotals::of_run(active, run), period_start(now_ms));
-        let mut periods = self.0.lock();
+        let mut periods = self.periods.lock();
         if periods.back().is_none_or(|newest| newest.start_ms < start_ms) {
             periods.retain(|period| period.start_ms >= start_ms - HISTORY_MS);
             periods.push_back(Arc::new(Period { start_ms, ..Period::default() }));
@@ -143,7 +163,8 @@ impl TopQueries {
     /// Sums the periods from the one that contains `since_ms` on, optionally for one tenant only.
     pub fn since(&self, since_ms: i64, tenant: Option<&TenantId>) -> QueryHistory {
         let start_ms = period_start(since_ms);
-        let periods: Vec<_> = self.0.lock().iter().filter(|period| period.start_ms >= start_ms).cloned().collect();
+        let periods: Vec<_> =
+            self.periods.lock().iter().filter(|period| period.start_ms >= start_ms).cloned().collect();
         let mut merged: BTreeMap<&QueryKey, QueryTotals> = BTreeMap::new();
         let all = periods.iter().flat_map(|period| &period.queries);
         for (key, totals) in all.filter(|(_, totals)| tenant.is_none_or(|tenant| totals.tenant == *tenant)) {
@@ -153,12 +174,12 @@ impl TopQueries {
             Some(tenant) => period.marks(tenant).has_dropped,
             None => period.tenants.values().chain([&period.other_tenants]).any(|marks| marks.has_dropped),
         });
-        QueryHistory { start_ms, is_complete, queries: merged.into_values().collect() }
+        QueryHistory { start_ms: start_ms.max(self.started_ms), is_complete, queries: merged.into_values().collect() }
     }
 
     /// The query of the tenant that ended last.
     pub fn last_finished(&self, tenant: &TenantId) -> Option<QueryId> {
-        self.0.lock().iter().rev().find_map(|period| period.marks(tenant).last_finished)
+        self.periods.lock().iter().rev().find_map(|period| period.marks(tenant).last_finished)
     }
 }
 
@@ -192,7 +213,12 @@ impl Period {
 
     fn add(&mut self, key: QueryKey, run: QueryTotals) {
         match self.queries.entry(key) {
-            Entry::Occupied(entry) => entry.into_mut().add(run),
+            Entry::Occupied(entry) => {
+                let totals = entry.into_mut();
+                self.bytes -= totals.bytes();
+                totals.add(run);
+                self.bytes += totals.bytes();
+            }
             Entry::Vacant(entry) => self.bytes += entry.insert(run).bytes(),
         }
         if self.bytes > PERIOD_BYTES {
@@ -250,14 +276,16 @@ impl QueryTotals {
             samples: reads.samples.saturating_sub(reads_before.samples),
             bucket_bytes: reads.bucket_bytes.saturating_sub(reads_before.bucket_bytes),
             last_run_ms: active.since_ms,
-            last_caller: active.caller.clone(),
+            last_origin: Arc::clone(active.origin()),
             last_times: job.times,
             last_error: error.map(Arc::from),
+            callers: vec![CallerTotals { origin: Arc::clone(active.origin()), count: 1, total_time: elapsed }],
         }
     }
 
     /// Adds later runs of the same query.
-    fn add(&mut self, later: Self) {
+    fn add(&mut self, mut later: Self) {
+        later.callers.drain(..).for_each(|caller| self.add_caller(caller));
         *self = Self {
             count: self.count + later.count,
             failures: self.failures + later.failures,
@@ -267,8 +295,22 @@ impl QueryTotals {
             samples: self.samples + later.samples,
             bucket_bytes: self.bucket_bytes + later.bucket_bytes,
             last_error: later.last_error.or(self.last_error.take()),
+            callers: std::mem::take(&mut self.callers),
             ..later
         };
+    }
+
+    fn add_caller(&mut self, later: CallerTotals) {
+        if let Some(known) = self.callers.iter_mut().find(|known| known.origin == later.origin) {
+            known.count += later.count;
+            known.total_time += later.total_time;
+            return;
+        }
+        if self.callers.len() >= MAX_CALLERS {
+            self.callers.cold_sort_by_key(|known| Reverse(known.total_time));
+            self.callers.pop();
+        }
+        self.callers.push(later);
     }
 
     /// The value of a figure, for comparing queries.
@@ -284,6 +326,8 @@ impl QueryTotals {
     }
 
     fn bytes(&self) -> usize {
-        ENTRY_BYTES + self.text.len()
+        let origins = self.callers.iter().map(|caller| &caller.origin);
+        let names = origins.flat_map(|origin| [&origin.caller, &origin.dashboard, &origin.panel]).flatten();
+        ENTRY_BYTES + self.text.len() + self.callers.len() * CALLER_BYTES + names.map(|name| name.len()).sum::<usize>()
     }
 }

@@ -13,10 +13,11 @@ use futures::future::{BoxFuture, Shared, WeakShared};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use object_store::ObjectStore;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use super::bucket_probe::BucketProbe;
 use crate::error::storage_error;
+use crate::jobs::accounts::JobAccount;
+use crate::jobs::slots::Slots;
 use crate::rule::RuleQuery;
 use metrolith_catalog::store::catalog::Block;
 use metrolith_model::error::{self, Error};
@@ -47,22 +48,15 @@ pub struct BlockReaders {
     pub(crate) cache: PieceCache,
     client_opens: Opens,
     rule_opens: Opens,
+    open_slots: Slots,
     /// The threads that the queries of a node share.
     pub(crate) helpers: OnceLock<Arc<Helpers>>,
     pub(crate) probe: BucketProbe,
     pub(crate) reading_ends: tokio::sync::Mutex<()>,
 }
 
-struct Opens {
-    in_flight: Mutex<HashMap<PieceKey, WeakShared<OpenFuture>>>,
-    permits: Arc<Semaphore>,
-}
-
-impl Default for Opens {
-    fn default() -> Self {
-        Self { in_flight: Mutex::default(), permits: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)) }
-    }
-}
+/// The opens in progress.
+type Opens = Mutex<HashMap<PieceKey, WeakShared<OpenFuture>>>;
 
 impl BlockReaders {
     /// Creates a cache of about `capacity_bytes` over `store`.
@@ -72,6 +66,7 @@ impl BlockReaders {
             cache: PieceCache::new(capacity_bytes),
             client_opens: Opens::default(),
             rule_opens: Opens::default(),
+            open_slots: Slots::new(MAX_CONCURRENT_OPENS, usize::MAX),
             helpers: OnceLock::new(),
             probe: BucketProbe::default(),
             reading_ends: tokio::sync::Mutex::default(),
@@ -129,7 +124,7 @@ impl BlockReaders {
         work_limit::give_up();
         // Only the query that runs an open sees its cache misses, which tell a rule to give up at once.
         if RuleQuery::current().is_some_and(|rule| self.probe.is_silent_for(rule.bucket_timeout)) {
-            return self.open_and_cache(key.clone(), block.clone(), files, Arc::clone(&self.rule_opens.permits)).await;
+            return self.open_and_cache(key.clone(), block.clone(), files).await;
         }
         self.opening(key, block, files).await
     }
@@ -137,22 +132,23 @@ impl BlockReaders {
     /// Starts opening the block, or joins an open in progress. The open is cancelled when its last waiter is dropped.
     fn opening(&self, key: &PieceKey, block: &Block, files: Files) -> Shared<OpenFuture> {
         let opens = if RuleQuery::current().is_some() { &self.rule_opens } else { &self.client_opens };
-        let mut in_flight = opens.in_flight.lock();
+        let mut in_flight = opens.lock();
         if let Some(opening) = in_flight.get(key).and_then(WeakShared::upgrade) {
             return opening;
         }
-        let opening = self.open_and_cache(key.clone(), block.clone(), files, Arc::clone(&opens.permits)).shared();
+        let opening = self.open_and_cache(key.clone(), block.clone(), files).shared();
         // Remove finished opens.
         in_flight.retain(|_, opening| opening.upgrade().is_some());
         in_flight.extend(opening.downgrade().map(|weak| (key.clone(), weak)));
         opening
     }
 
-    fn open_and_cache(&self, key: PieceKey, block: Block, files: Files, permits: Arc<Semaphore>) -> OpenFuture {
+    fn open_and_cache(&self, key: PieceKey, block: Block, files: Files) -> OpenFuture {
         let (store, cache) = (Arc::clone(&self.store), self.cache.clone());
+        let slots = self.open_slots.clone();
+        let job = JobAccount::running().unwrap_or_default();
         async move {
-            let shutdown_error = |_| Error::new(error::Kind::Unavailable, "node is stopping");
-            let _permit = permits.acquire_owned().await.map_err(shutdown_error)?;
+            let _slot = slots.acquire(&job).await?;
             // Another open may have finished since the cache miss.
             if let Some(footers) = cache.get::<BlockFooters>(key.clone()) {
                 return Ok(footers);

@@ -37,7 +37,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 const SETTLE_TIME: Duration = Duration::from_millis(250);
 /// Preloaded blocks take at most `store.cache_memory_bytes` divided by this.
 const BUDGET_DIVISOR: u64 = 4;
-/// Few, so that queries find free connections and permits.
+/// Few, so that queries find free connections and slots.
 const BLOCKS_IN_FLIGHT: usize = 4;
 
 /// How much of a block is loaded.

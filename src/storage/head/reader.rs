@@ -21,6 +21,7 @@ use smallvec::SmallVec;
 use super::core::{Head, HeadTenant};
 use super::preserved::Preserved;
 use super::series::MemSeries;
+use metrolith_model::turns::{self, LockHeld};
 use metrolith_model::work_limit;
 use metrolith_model::{SampleSelection, TenantId};
 
@@ -44,23 +45,28 @@ pub(super) const VALUE_WORK: usize = 4;
 pub trait SharedHead {
     fn head(&self) -> &Head;
 
-    /// Yields to a waiting writer.
+    /// Yields to a waiting writer, and passes a checkpoint of `turns` that the lock has put off.
     fn pause(&mut self);
 }
 
-/// A borrowed head cannot change, so pausing does nothing.
+/// A borrowed head has no writer.
 impl SharedHead for &Head {
     fn head(&self) -> &Head {
         self
     }
 
-    fn pause(&mut self) {}
+    fn pause(&mut self) {
+        if turns::is_due() {
+            turns::checkpoint_unlocked();
+        }
+    }
 }
 
 /// Reads one tenant's data from a head.
 pub struct HeadReader<'a> {
     shared: &'a mut dyn SharedHead,
     tenant: &'a TenantId,
+    _lock: LockHeld,
 }
 
 /// Identifies a head. Wherever two tokens are equal, equal series ids stand for equal labels.
@@ -75,7 +81,7 @@ impl PartialEq for HeadToken {
 
 impl<'a> HeadReader<'a> {
     pub fn new(shared: &'a mut dyn SharedHead, tenant: &'a TenantId) -> Self {
-        Self { shared, tenant }
+        Self { shared, tenant, _lock: LockHeld::default() }
     }
 
     #[inline]

@@ -14,7 +14,7 @@ use serde::{Serialize, Serializer};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::http::body::{JsonList, body_of};
+use crate::http::body::{JsonList, response_of};
 use metrolith_model::labels::LabelIter;
 use metrolith_rules::alertmanager::alert::Alert;
 use metrolith_rules::alertmanager::route::Route;
@@ -187,5 +187,5 @@ pub(super) fn stream<T: 'static>(
     let items = items.inspect(move |_| {
         let _held = &permit;
     });
-    ([(header::CONTENT_TYPE, "application/json")], body_of(JsonList::new(items, write), None)).into_response()
+    ([(header::CONTENT_TYPE, "application/json")], response_of(JsonList::new(items, write), None)).into_response()
 }

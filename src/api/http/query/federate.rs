@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Response};
 
 use super::external_labels;
 use crate::http::app::App;
-use crate::http::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
+use crate::http::body::{BODY_CHUNK_BYTES, ChunkedBody, response_of};
 use crate::http::params::Params;
 use crate::http::reply::read_error;
 use crate::http::restriction::AsReader;
@@ -60,13 +60,12 @@ pub(in crate::http) async fn federate(
         Err(e) => read_error(&e),
         Ok(JobOutput { value, active }) => {
             let format = FederateFormat::preferred(accept);
-            let body = match format {
-                FederateFormat::Protobuf => body_of(protobuf::FederateProtobuf::new(value, allow_utf8), active),
+            let mut response = match format {
+                FederateFormat::Protobuf => response_of(protobuf::FederateProtobuf::new(value, allow_utf8), active),
                 FederateFormat::Text => {
-                    body_of(FederateText { rest: value.into_iter(), family: None, allow_utf8 }, active)
+                    response_of(FederateText { rest: value.into_iter(), family: None, allow_utf8 }, active)
                 }
             };
-            let mut response = Response::new(body);
             let content_type = HeaderValue::from_static(format.content_type(allow_utf8));
             response.headers_mut().insert(header::CONTENT_TYPE, content_type);
             response

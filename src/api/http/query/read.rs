@@ -14,7 +14,7 @@ use prost::Message;
 
 use super::{blocked, external_labels};
 use crate::http::app::App;
-use crate::http::body::{body_of, streamed};
+use crate::http::body::{response_of, streamed};
 use crate::http::params::Params;
 use crate::http::reply::{ApiError, read_error};
 use crate::http::restriction::AsReader;
@@ -94,12 +94,12 @@ async fn samples(
 ) -> Result<Response, Error> {
     let JobOutput { value: encoded, active } = app.queries.read_samples(reader, job, queries, options).await?;
     active.budget.charge(snap::raw::max_compress_len(encoded.len()) as u64)?;
-    let compressed = snap::raw::Encoder::new().compress_vec(&encoded);
+    let compress = async move { snap::raw::Encoder::new().compress_vec(&encoded).map_err(std::io::Error::other) };
+    let compressed = active.claim.compute(Box::pin(compress)).await.flatten();
     let compressed = compressed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
-    drop(encoded);
     // Only the compressed response stays charged to the query's memory budget.
     active.budget.set_held(compressed.capacity() as u64);
-    let mut response = Response::new(body_of(Bytes::from(compressed), active));
+    let mut response = response_of(Bytes::from(compressed), active);
     response.headers_mut().insert(header::CONTENT_TYPE, SAMPLES_TYPE);
     response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("snappy"));
     Ok(response)

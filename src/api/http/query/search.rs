@@ -18,7 +18,7 @@ use super::metric_metadata::MetricMetadata;
 use super::metric_stats::{MetricStats, StatsKey, StatsRecord, StatsRequest};
 use crate::http::access::WebConfig;
 use crate::http::app::App;
-use crate::http::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
+use crate::http::body::{BODY_CHUNK_BYTES, ChunkedBody, response_of};
 use crate::http::params::Params;
 use crate::http::reply::{ApiError, ErrorType, push_html_safe, with_caveat};
 use crate::http::restriction;
@@ -166,7 +166,7 @@ async fn respond(
         trailer,
         has_started: false,
     };
-    let mut response = Response::new(body_of(lines, found.active));
+    let mut response = response_of(lines, found.active);
     let content_type = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     Ok(with_caveat(response, caveat))

@@ -87,7 +87,7 @@ pub(super) fn to_json(active: &ActiveQuery, stats: &QueryStats, level: StatsLeve
             "cacheHits": fetched.cache_hits,
             "cacheMisses": fetched.cache_misses,
             "peakBytes": active.peak_bytes(),
-            "cpuTime": cost.cpu.map(|cpu| cpu.as_secs_f64()),
+            "cpuTime": active.claim.account.cpu().as_secs_f64(),
         },
     });
     if let Some(hint) = active.hint.get() {

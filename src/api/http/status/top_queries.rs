@@ -42,20 +42,23 @@ pub(in crate::http) async fn list<S: Scope>(
     let question = Question::Finished { since_ms: app.queries.now_ms() - since_ms, sort };
     let mut survey = QuerySurvey::take(&app, scope.tenant(), &question, &params).await?;
     let (mut all, mut total, mut is_complete) = (Vec::new(), 0, survey.warnings.is_empty());
-    // Other nodes remember the time before this one started.
     let is_merged = survey.answers.len() > 1;
-    let mut start_ms = if is_merged { 0 } else { app.process_info.started_ms };
     for (_, answer) in &mut survey.answers {
         is_complete &= answer.is_complete && (!is_merged || answer.total <= MAX_FINISHED);
-        (total, start_ms) = (total.max(answer.total), start_ms.max(answer.start_ms));
+        total = total.max(answer.total);
         all.append(&mut answer.finished);
     }
+    // A node forgets its queries when it restarts.
+    let starts = || survey.answers.iter().map(|(_, answer)| answer.start_ms);
+    let start_ms = starts().min().unwrap_or_default();
+    let all_nodes_since_ms = starts().max().unwrap_or_default();
     Finished::merge(&mut all, sort);
     survey.respond(&json!({
         "node": app.process_info.node_name,
         "start": seconds(start_ms),
+        "allNodesSince": seconds(all_nodes_since_ms),
         "total": total.max(all.len()),
-        "complete": is_complete,
+        "complete": is_complete && all_nodes_since_ms == start_ms,
         "queries": all[..limit.min(all.len())],
     }))
 }

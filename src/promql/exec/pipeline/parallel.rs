@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::helpers::HelperPermits;
 use super::stream::{Context, RankedSeries, one};
@@ -32,6 +32,7 @@ use crate::annotations::Annotations;
 use crate::exec::column::Series;
 use crate::exec::control::{Budget, CancelToken};
 use crate::exec::error::Error;
+use metrolith_model::turns;
 
 /// Maximum total size of a run's columns.
 const RUN_BYTES: usize = 4 << 20;
@@ -139,19 +140,25 @@ pub fn run(
         max_in_flight: helpers.count + 1 + EXTRA_RUNS,
     };
     let (queue, cancel) = (&queue, context.cancel);
-    std::thread::scope(|scope| {
+    let outcome = std::thread::scope(|scope| {
         // Stop the helpers on every exit path, so that none is left waiting.
         let _stop = StopOnDrop(queue);
         for _ in 0..helpers.count {
             let helper_worker = worker.fork();
-            let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
+            let turn = turns::for_helper();
+            let help = move || turns::take(turn, || queue.run_helper(helper_worker, cancel));
             // If spawning fails, continue with fewer threads.
-            if thread.spawn_scoped(scope, move || queue.run_helper(helper_worker, cancel)).is_err() {
+            if std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn_scoped(scope, help).is_err() {
                 break;
             }
         }
-        queue.consume_in_order(worker, decoded_bytes * helpers.count, context, take)
-    })
+        let outcome = queue.consume_in_order(worker, decoded_bytes * helpers.count, context, take);
+        // The end of the scope waits for the helpers, which may be paused.
+        turns::set_waiting(true);
+        outcome
+    });
+    turns::set_waiting(false);
+    outcome
 }
 
 /// The work queue shared by the query thread and its helpers.
@@ -212,8 +219,12 @@ impl RunQueue {
             if let Some(next_run) = self.try_start_run(&mut state) {
                 return Some(next_run);
             }
-            self.changed.wait(&mut state);
+            self.await_change(&mut state);
         }
+    }
+
+    fn await_change(&self, state: &mut MutexGuard<'_, RunQueueState>) {
+        turns::waiting(|| self.changed.wait(state));
     }
 
     /// Starts the next run, unless no series remain or too many runs are in flight.
@@ -256,7 +267,7 @@ impl RunQueue {
             if state.started == number {
                 return ConsumerAction::Stop;
             }
-            self.changed.wait(&mut state);
+            self.await_change(&mut state);
         }
     }
 

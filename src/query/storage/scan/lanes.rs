@@ -15,11 +15,12 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use crate::jobs::accounts::{JobAccount, with_account};
 use crate::rule::{RuleQuery, with_rule};
 use crate::storage::blocks::BLOCKS_IN_FLIGHT;
 use metrolith_catalog::store::fetch_stats::{self, with_fetch_stats};
 use metrolith_model::error::Error;
-use metrolith_model::work_limit;
+use metrolith_model::{turns, work_limit};
 use metrolith_promql::exec::helpers::Helpers;
 
 /// So many rows take some milliseconds, many times the start of a thread.
@@ -66,7 +67,8 @@ where
 fn join_on<'f>(helpers: &'f Helpers, lanes: Vec<Lane<'f>>) -> Lane<'f> {
     work_limit::give_up();
     let in_query = |lane| {
-        with_rule(RuleQuery::current(), with_fetch_stats(fetch_stats::current().unwrap_or_default(), lane)).boxed()
+        let lane = with_fetch_stats(fetch_stats::current().unwrap_or_default(), lane);
+        with_rule(RuleQuery::current(), with_account(JobAccount::running(), lane)).boxed()
     };
     let mut lanes: Vec<Lane<'f>> = lanes.into_iter().map(in_query).collect();
     poll_fn(move |context| {
@@ -92,12 +94,17 @@ fn poll_each<'f>(helpers: &Helpers, lanes: Vec<Lane<'f>>, waker: &Waker) -> Resu
     };
     std::thread::scope(|scope| {
         for _ in 0..permits.count {
-            if let Err(error) = std::thread::Builder::new().name("query-helper".into()).spawn_scoped(scope, work) {
+            let turn = turns::for_helper();
+            let help = move || turns::take(turn, work);
+            if let Err(error) = std::thread::Builder::new().name("query-helper".into()).spawn_scoped(scope, help) {
                 tracing::debug!(%error, "cannot start a thread, selecting series without it");
             }
         }
         work();
+        // The end of the scope waits for the helpers, which may be paused.
+        turns::set_waiting(true);
     });
+    turns::set_waiting(false);
     unfinished.into_inner().into_iter().collect()
 }
 
