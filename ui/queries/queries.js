@@ -19,8 +19,9 @@ import { Choice, choice, chosen, PAGE_SIZE } from '../parts/params.js';
 import { Block, BlockedQueries } from './blocked.js';
 
 /**
- * @typedef {{tenant: string, caller: string | null, kind: string, query: string, start: number | null,
- *   end: number | null, step: number | null}} Job
+ * @typedef {{caller: string | null, dashboard?: string, panel?: string}} Sender
+ * @typedef {Sender & {tenant: string, kind: string, query: string, start: number | null, end: number | null,
+ *   step: number | null, callers?: Sender[]}} Job
  * @typedef {Job & {id: string, node: string, age: number, heldBytes: number, bucketBytes: number}} Running
  * @typedef {Job & {truncated: boolean, count: number, failures: number, totalSeconds: number, maxSeconds: number,
  *   peakBytes: number, samples: number, lastRun: number, lastError: string | null}} Finished
@@ -59,11 +60,13 @@ function explainLink({ tenant: owner, caller, kind, query, start, end, step, tru
 
 /** The query above a line about its origin. @param {Job} job @param {boolean} withTenant @param {string} [more] */
 function queryCell(job, withTenant, more) {
-  const { tenant: owner, caller, kind, start, end, step } = job;
+  const { tenant: owner, callers = [job], kind, start, end, step } = job;
   const link = explainLink(job);
   const span = step && start !== null && end !== null
     ? ` of ${formatDuration(end - start)}, step ${formatDuration(step)}` : '';
-  const origin = [withTenant && owner, `${kind}${span}`, caller && `from ${caller}`].filter(Boolean).join(' · ');
+  const from = callers.map(({ caller, dashboard, panel }) => [caller, dashboard, panel].filter(Boolean).join(' / '));
+  const origin = [withTenant && owner, `${kind}${span}`, from[0] && `from ${from.join(', ')}`].filter(Boolean)
+    .join(' · ');
   return h(Fragment, null,
     h('div', { class: 'query-text' }, link ? h(RowLink, { href: link }, text(job)) : text(job)),
     h('p', { class: 'muted small' }, origin, more && h('span', { class: 'narrow' }, ` · ${more}`)));
@@ -189,6 +192,6 @@ export function Screen() {
         h('p', null, h('a', { href: href('explore') }, 'Run one in Explore')))
       : [finishedTable(top, sort, prefix === 'admin', setBlocking), h(Footnote, null,
         `${formatNumber(top.queries.length)} of ${formatCount(top.total, 'distinct query', 'distinct queries')}. `,
-        'Runs of the same text are added up; caller and range are those of the last run.',
-        !top.complete && ' A node is silent or has dropped cheap queries, so sums may be too low.')])));
+        'Runs of the same text are added up; the range is that of the last run.',
+        !top.complete && ' A node is silent, started later or has dropped cheap queries, so sums may be too low.')])));
 }

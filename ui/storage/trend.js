@@ -28,8 +28,9 @@ export function parseDay(day) {
  * @returns {{bytes: number, days: number} | undefined}
  */
 export function dailyMean(days, now) {
-  if (days.length === 0) return undefined;
-  const [first, today] = [parseDay(days[0].day) + DAY, midnight(now)];
+  const oldest = days.find(({ bytes }) => bytes > 0);
+  if (!oldest) return undefined;
+  const [first, today] = [parseDay(oldest.day) + DAY, midnight(now)];
   const count = Math.min(WEEK, today - first) / DAY;
   if (count <= 0) return undefined;
   const recent = days.filter(({ day }) => parseDay(day) >= today - count * DAY && parseDay(day) < today);

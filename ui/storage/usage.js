@@ -21,7 +21,7 @@ import { dailyMean, DAY, midnight, parseDay, WEEK } from './trend.js';
 
 /**
  * @typedef {{series: number | null, headSeries: number, samples: number, bytes: number, headBytes: number,
- *   bucketBytes: number, rollupBytes: number}} Volume
+ *   bucketBytes: number, rollupBytes: number, queryCpuSeconds?: number}} Volume
  * @typedef {Volume & {name: string}} Row
  * @typedef {{total: number, sum: Volume, rows: Row[], days: import('./trend.js').Day[], notes: string[],
  *   estimated: {samples: boolean, bytes: boolean, days: boolean}}} Usage
@@ -31,8 +31,6 @@ import { dailyMean, DAY, midnight, parseDay, WEEK } from './trend.js';
 const CHART_DAYS = 28;
 /** @type {import('../parts/params.js').Options} */
 const GROUPINGS = [['metric', 'By metric'], ['label', 'By label'], ['tenant', 'By tenant']];
-const CSV_FIELDS = /** @type {const} */ (
-  ['name', 'series', 'samples', 'bytes', 'headBytes', 'bucketBytes', 'rollupBytes']);
 
 /** @param {string} text @param {boolean} isEstimate */
 export function approximately(text, isEstimate) {
@@ -103,9 +101,10 @@ function tableQuery({ by, label, sort, day }) {
 
 /** Saves all pages of the table. @param {View} view @param {import('../core/api.js').CallOptions} options */
 async function saveCsv(view, options) {
-  /** @type {Row[]} */
   const rows = await callAllPages(usagePath(view), 'rows', tableQuery(view), options);
-  download('usage.csv', toCsv([[...CSV_FIELDS], ...rows.map((row) => CSV_FIELDS.map((field) => row[field]))]));
+  const fields = ['name', 'series', 'samples', 'bytes', 'headBytes', 'bucketBytes', 'rollupBytes'];
+  if (view.by === 'tenant') fields.push('queries', 'queryCpuSeconds', 'querySamples', 'queryBucketBytes');
+  download('usage.csv', toCsv([fields, ...rows.map((row) => fields.map((field) => row[field]))]));
 }
 
 /** @param {View} view @param {AbortSignal} signal */
@@ -154,6 +153,8 @@ function usageTable({ usage: { rows, sum, estimated }, before, view }) {
     { title: approximately('Samples', estimated.samples), ...figure('samples'),
       cell: (row) => formatNumber(row.samples) },
     { title: approximately('Bytes', estimated.bytes), ...figure('bytes'), cell: (row) => formatBytes(row.bytes) },
+    by === 'tenant' && { title: 'Query CPU', numeric: true, wide: true,
+      cell: (row) => formatValue(row.queryCpuSeconds ?? 0, 'seconds') },
     Boolean(before) && { title: 'Change', numeric: true, cell: change },
     Boolean(formatCost(0)) && { title: 'Cost per month', numeric: true, wide: true,
       cell: (row) => formatCost(row.bucketBytes) },

@@ -50,6 +50,8 @@ const removals = [
   // editor/codemirror.js turns the icons of completions off.
   without(/autocomplete.dist.index\.js$/, /^ {4}"\.cm-completionIcon[^]*?^ {4}\},?/gm),
   without(/autocomplete.dist.index\.js$/, /\bconfig\.icons\b/g, 'false'),
+  // PromQL's completions have no sections.
+  without(/autocomplete.dist.index\.js$/, /(?<=if \()(sections?|typeof option\.section .*)(?=\) \{)/g, 'false'),
   // The page's own variables make the editor dark, so CodeMirror's dark theme is never on.
   without(/./, /^ {4}"&dark .*": \{(.*\},?$|[^]*?^ {4}\},?)/gm),
   // The problems of a query are errors or warnings, without actions.

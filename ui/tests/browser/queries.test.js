@@ -30,6 +30,16 @@ pageTest('finished queries are added up, sorted and opened in Explain', async (p
   assert.match(await page.getByRole('link', { name: 'other_tenants_metric' }).getAttribute('href') ?? '', /t=trial/);
 });
 
+pageTest('a finished query names each of its senders', async (page) => {
+  for (const dashboard of ['pods', 'nodes']) {
+    const headers = { 'X-Dashboard-Uid': dashboard, 'X-Panel-Id': '7' };
+    await node.fetch('/api/v1/query?query=shared', { tenant: 'panels', headers });
+  }
+  await page.goto('queries?t=panels');
+  const [[query]] = await tableRows(page, 'Finished queries');
+  for (const sender of ['127.0.0.1 / pods / 7', '127.0.0.1 / nodes / 7']) assert.ok(query.includes(sender), query);
+});
+
 pageTest('a running query appears by itself and is stopped', async (page) => {
   await page.goto('queries');
   await page.getByText('No query is running').waitFor();

@@ -60,6 +60,14 @@ pageTest('the CSV has the rows of all pages', async (page) => {
   assert.equal(readFileSync(await csv.path(), 'utf8').trim().split('\r\n').length, 1 + 5);
 });
 
+pageTest('the CSV of tenants charges queries beside storage', async (page) => {
+  await page.goto('storage?by=tenant');
+  await page.getByRole('columnheader', { name: 'Query CPU' }).waitFor();
+  const [csv] = await Promise.all([page.waitForEvent('download'), page.getByRole('button', { name: 'CSV' }).click()]);
+  const [names, values] = readFileSync(await csv.path(), 'utf8').split('\r\n').map((line) => line.split(','));
+  for (const name of ['bytes', 'queries', 'queryCpuSeconds']) assert.ok(Number(values[names.indexOf(name)]) > 0, name);
+});
+
 pageTest('a bar chooses its day', async (page) => {
   await page.goto('storage');
   await page.locator('.days a').nth(1).click();
