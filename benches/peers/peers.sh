@@ -9,6 +9,7 @@ dashboard_peers     queries, writes and memory on real scrapes, beside VictoriaM
 first_requests      the same queries after a restart, and from a distant bucket: STAGES, QUERIES, SCALE, ROUNDS, NODE_FLAGS
 query_cost          native histograms beside Prometheus, and the round trips of a cold year: PARTS, SERIES
 shape_peers         twelve shapes of queries over a million series, beside VictoriaMetrics: SERIES, QUERIES, HOLD, KEEP
+fair_share          small queries of 50 tenants while one floods the nodes, and the CPU time charged to tenants: FLOODS, NODES, SERIES
 history_cost        queries over a generated year, with and without rollups: SERIES, DAYS, QUERY
 remote_cost         bytes and round trips of a sum over a distant Prometheus: SERIES, ROUND_TRIP_MS
 remote_sites        a query for one site among 50 remote tenants, of which five fail: SITES, FAILING
