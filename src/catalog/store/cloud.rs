@@ -54,6 +54,8 @@ pub(super) fn gs(name: &str, counts: &RequestCounts, in_outage: InOutage) -> Res
     let connector = Connector::from_env("GOOGLE_TIMEOUT", counts, in_outage);
     let client = occasional_client(connector.clone(), "GOOGLE_");
     let builder = google::with_federation(GoogleCloudStorageBuilder::from_env(), &variable, client)?;
+    // Batches need the JSON API. All other requests use the XML API, and a gateway may offer only that.
+    let builder = builder.with_disable_bulk_delete(true);
     let store = builder.with_http_connector(connector).with_bucket_name(name).with_retry(retry_config()).build()?;
     Ok((Arc::new(store), Versioning::of_google()))
 }
