@@ -2,8 +2,8 @@
 {{- $name := include "metrolith.name" . }}
 {{- $issuer := dict "group" "cert-manager.io" "kind" "Issuer" "name" (print $name "-ca") }}
 {{- $names := list .Values.tlsServerName }}
-{{- range $service := list $name (print $name "-querier") }}
-{{- $names = concat $names (list $service (print $service "." $.Release.Namespace) (print $service "." $.Release.Namespace ".svc")) }}
+{{- range $service := list $name (print $name "-querier") (print $name "-peers") }}
+{{- $names = concat $names (list $service (print $service "." $.Release.Namespace) (print $service "." $.Release.Namespace ".svc") (print $service "." $.Release.Namespace ".svc.cluster.local")) }}
 {{- end }}
 apiVersion: cert-manager.io/v1
 kind: Certificate
