@@ -73,6 +73,8 @@ pub(crate) struct Finished {
     count: u64,
     failures: u64,
     total_seconds: f64,
+    #[serde(default)]
+    cpu_seconds: f64,
     max_seconds: f64,
     peak_bytes: u64,
     samples: u64,
@@ -105,6 +107,7 @@ struct CallerRuns {
     sender: Sender,
     count: u64,
     total_seconds: f64,
+    cpu_seconds: f64,
 }
 
 impl Sender {
@@ -115,7 +118,12 @@ impl Sender {
 
 impl CallerRuns {
     fn of(totals: &CallerTotals) -> Self {
-        Self { sender: Sender::of(&totals.origin), count: totals.count, total_seconds: totals.total_time.as_secs_f64() }
+        Self {
+            sender: Sender::of(&totals.origin),
+            count: totals.count,
+            total_seconds: totals.total_time.as_secs_f64(),
+            cpu_seconds: totals.cpu.as_secs_f64(),
+        }
     }
 }
 
@@ -130,6 +138,7 @@ impl Finished {
             count: totals.count,
             failures: totals.failures,
             total_seconds: totals.total_time.as_secs_f64(),
+            cpu_seconds: totals.cpu.as_secs_f64(),
             max_seconds: totals.max_time.as_secs_f64(),
             peak_bytes: totals.peak_bytes,
             samples: totals.samples,
@@ -156,7 +165,7 @@ impl Finished {
             is_same
         });
         for query in all.iter_mut() {
-            query.callers.cold_sort_by(|a, b| b.total_seconds.total_cmp(&a.total_seconds));
+            query.callers.cold_sort_by(|a, b| b.cpu_seconds.total_cmp(&a.cpu_seconds));
             query.callers.truncate(MAX_CALLERS);
         }
         all.cold_sort_by(|a, b| {
@@ -172,6 +181,7 @@ impl Finished {
         self.count += earlier.count;
         self.failures += earlier.failures;
         self.total_seconds += earlier.total_seconds;
+        self.cpu_seconds += earlier.cpu_seconds;
         self.max_seconds = self.max_seconds.max(earlier.max_seconds);
         self.peak_bytes = self.peak_bytes.max(earlier.peak_bytes);
         self.samples += earlier.samples;
@@ -182,6 +192,7 @@ impl Finished {
                 Some(known) => {
                     known.count += runs.count;
                     known.total_seconds += runs.total_seconds;
+                    known.cpu_seconds += runs.cpu_seconds;
                 }
                 None => self.callers.push(runs.clone()),
             }
@@ -191,6 +202,7 @@ impl Finished {
     fn figure(&self, figure: Figure) -> f64 {
         match figure {
             Figure::TotalTime => self.total_seconds,
+            Figure::CpuTime => self.cpu_seconds,
             Figure::MaxTime => self.max_seconds,
             Figure::PeakBytes => self.peak_bytes as f64,
             Figure::Samples => self.samples as f64,

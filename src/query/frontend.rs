@@ -250,7 +250,7 @@ impl Queries {
     ) -> Result<QueryOutput, QueryError> {
         let kind = QueryKind::of(request.times);
         let tenant = request.tenant.clone();
-        let prepared = self.prepare(reader, request, observers, precision);
+        let prepared = self.prepare(reader, request, observers, precision).await;
         let (job, query) = prepared.inspect_err(|_| self.metrics.record_rejected(kind, &self.claim(&tenant)))?;
         let timeout = query.timeout;
         let is_repeatable = query.is_repeatable();

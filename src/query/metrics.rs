@@ -152,8 +152,9 @@ impl Metrics {
         self.fetched_bytes.inc_by(fetched.bytes);
         self.fetch_requests.inc_by(fetched.requests);
         // A node without replicas learns only from a result that a tenant without a table exists.
-        self.tenants.of(&active.job.tenant, || samples > 0);
-        active.claim.account.meter.add(Load {
+        let tenant = Some(&active.job.tenant).filter(|tenant| samples > 0 && !tenant.is_union());
+        let learned = tenant.map(|tenant| self.tenants.of(tenant, || true));
+        learned.as_ref().unwrap_or(&active.claim.account.meter).add(Load {
             queries: u64::from(!is_fragment),
             failures: u64::from(!is_fragment && !succeeded),
             samples,

@@ -65,7 +65,7 @@ async fn a_small_query_is_answered_while_a_dashboard_fills_all_slots() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_and_the_list_say_who_has_caused_the_load() {
     let dir = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(dir.path(), &[USER_HEADER], &[]).await;
+    let node = TestNode::start_with(dir.path(), &[USER_HEADER, ("tenant_federation.enabled", "true")], &[]).await;
     write_series(&node, "a", 3).await;
     let from_panel = |request: RequestBuilder| {
         request.header("X-Dashboard-Uid", "k8s").header("X-Dashboard-Title", "%C3%9Cbersicht").header("X-Panel-Id", "7")
@@ -93,6 +93,37 @@ async fn metrics_and_the_list_say_who_has_caused_the_load() {
     callers.sort();
     assert_eq!(callers, [r#"["ada","Übersicht (k8s)","7",2]"#, r#"["bob",null,null,1]"#]);
     assert_eq!(describe(&row), r#"["bob",null,null,3]"#);
+    let cpu = |runs: &Value| runs["cpuSeconds"].as_f64().unwrap();
+    assert!(cpu(&row) > cpu(&row["callers"][0]) && cpu(&row["callers"][0]) >= cpu(&row["callers"][1]), "{row}");
+
+    for tenants in ["~a", "a|invented"] {
+        assert_eq!(status(query_as(&node, tenants, "bob", "m")).await, 200);
+    }
+    assert_eq!(counter(&node, "queries", "a").await, Some(6.0), "only one of these tenants has data");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compiling_a_pattern_is_charged_on_every_route() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    for (route, name) in [
+        ("api/v1/query", "query"),
+        ("api/v1/query_exemplars", "query"),
+        ("api/v1/series", "match[]"),
+        ("api/v1/labels", "match[]"),
+        ("api/v1/label/n/values", "match[]"),
+        ("api/v1/search/label_names", "match[]"),
+        ("api/v1/cardinality/label_names", "selector"),
+        ("federate", "match[]"),
+    ] {
+        let tenant = route.replace('/', "-");
+        write_series(&node, &tenant, 1).await;
+        // The pattern is invalid, so no job runs after it.
+        let request = node.client.get(format!("{}/{route}", node.url)).query(&[(name, r#"m{n=~"("}"#)]);
+        assert_eq!(status(request.header("X-Scope-OrgID", &tenant)).await, 400, "{route}");
+        assert!(counter(&node, "query_cpu_seconds", &tenant).await > Some(0.0), "{route}");
+    }
     node.stop().await;
 }
 
@@ -149,6 +180,19 @@ async fn the_usage_report_charges_the_queries_of_all_nodes_across_restarts() {
     assert_eq!((column(&own["rows"], "/name"), &own["sum"]["querySamples"]), (json!(["b"]), &json!(1)));
     assert_eq!(node.data_as(Some("b"), "status/usage", &[("by", "metric")]).await["sum"].get("queries"), None);
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_usage_report_fails_rather_than_leave_out_the_tenants_of_a_dead_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let [node, querier] = TestNode::with_querier(dir.path(), &[], "").await;
+    write_series(&node, "a", 1).await;
+    let names = column(&querier.data_of("admin/usage", &[]).await["rows"], "/name");
+    assert!(names.as_array().unwrap().contains(&json!("a")), "{names}");
+    node.stop().await;
+    let reply = querier.api_get("admin/usage", &[]).await;
+    assert!(reply.status == 503 && reply.body.contains("cannot list all tenants"), "{reply:?}");
+    querier.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

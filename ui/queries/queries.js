@@ -24,7 +24,7 @@ import { Block, BlockedQueries } from './blocked.js';
  *   step: number | null, callers?: Sender[]}} Job
  * @typedef {Job & {id: string, node: string, age: number, heldBytes: number, bucketBytes: number}} Running
  * @typedef {Job & {truncated: boolean, count: number, failures: number, totalSeconds: number, maxSeconds: number,
- *   peakBytes: number, samples: number, lastRun: number, lastError: string | null}} Finished
+ *   cpuSeconds: number, peakBytes: number, samples: number, lastRun: number, lastError: string | null}} Finished
  * @typedef {{start: number, total: number, complete: boolean, queries: Finished[]}} Top
  * @typedef {import('../parts/params.js').Options} Options
  */
@@ -33,9 +33,10 @@ import { Block, BlockedQueries } from './blocked.js';
 const SCOPES = [['', 'This tenant'], ['all', 'All tenants']];
 /** @type {Options} */
 const PERIODS = [['1h', '1 h'], ['6h', '6 h'], ['24h', '24 h']];
-const SORTS = ['total_time', 'max_time', 'peak_bytes', 'samples', 'count', 'failures'];
+const SORTS = ['total_time', 'max_time', 'peak_bytes', 'samples', 'count', 'failures', 'cpu_time'];
 const CSV_FIELDS = /** @type {const} */ (
-  ['tenant', 'kind', 'query', 'count', 'failures', 'totalSeconds', 'maxSeconds', 'peakBytes', 'samples', 'caller']);
+  ['tenant', 'kind', 'query', 'count', 'failures', 'totalSeconds', 'maxSeconds', 'peakBytes', 'samples', 'caller',
+    'cpuSeconds']);
 /** Longer texts are cut before they are coloured; the rows show three lines at most. */
 const MAX_SHOWN_CHARACTERS = 600;
 
@@ -146,6 +147,7 @@ function finishedTable({ queries }, sort, withTenant, onBlock) {
     { title: 'Runs', sort: 'count', cell: ({ count }) => formatNumber(count) },
     { title: 'Failures', sort: 'failures', cell: ({ failures }) =>
       failures > 0 ? h(Sign, { level: 'critical' }, formatNumber(failures)) : '0' },
+    { title: 'CPU time', sort: 'cpu_time', cell: ({ cpuSeconds }) => duration(cpuSeconds) },
   ];
   const describe = (/** @type {Finished} */ query) => [
     queryCell(query, withTenant, formatCount(query.count, 'run')),

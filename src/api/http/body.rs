@@ -121,10 +121,14 @@ async fn send(
     };
     let send_chunks = async {
         let (started_at, mut sent) = (Instant::now(), 0);
+        // The time for which the node pauses the answer is not the client's fault.
+        let wait = || query.as_ref().map_or(Duration::ZERO, |query| query.claim.account.wait());
+        let wait_before = wait();
         let mut next = Some(first);
         let mut has_more = true;
         loop {
-            let rate_deadline = started_at + CHUNK_TIMEOUT + Duration::from_secs(sent / MIN_BYTES_PER_SECOND);
+            let allowed = CHUNK_TIMEOUT + Duration::from_secs(sent / MIN_BYTES_PER_SECOND);
+            let rate_deadline = started_at + allowed + wait().saturating_sub(wait_before);
             let deadline = rate_deadline.min(Instant::now() + CHUNK_TIMEOUT);
             let Ok(permit) = tokio::time::timeout_at(deadline, client.reserve()).await else {
                 tracing::debug!(sent, "aborted a response: the client reads too slowly");

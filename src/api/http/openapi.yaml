@@ -684,7 +684,7 @@ paths:
       parameters:
       - *p_tenant
       - *p_all_nodes
-      - &p_top_sort {name: sort, in: query, description: 'The figure to sort by, highest first', schema: {enum: [total_time, max_time, peak_bytes, samples, count, failures], default: total_time}}
+      - &p_top_sort {name: sort, in: query, description: 'The figure to sort by, highest first', schema: {enum: [total_time, cpu_time, max_time, peak_bytes, samples, count, failures], default: total_time}}
       - &p_top_since {name: since, in: query, description: 'How far to look back, at most 24h; extended to the start of a clock hour', schema: {$ref: '#/components/schemas/Duration'}}
       - &p_top_limit {name: limit, in: query, description: Maximum number of queries, schema: {type: integer, minimum: 1, maximum: 1000, default: 20}}
       responses: *object_replies

@@ -183,6 +183,11 @@ impl Params {
         self.all(name).filter(|text| !text.is_empty()).map(choose).collect()
     }
 
+    /// Whether any parameter may hold a matcher with a regular expression.
+    pub(super) fn may_have_pattern(&self) -> bool {
+        ["match[]", "selector", "query"].into_iter().flat_map(|name| self.all(name)).any(|value| value.contains('~'))
+    }
+
     /// Parses each `match[]` selector into a list of matchers.
     pub(super) fn selectors(&self) -> Result<Vec<Vec<Matcher>>, String> {
         self.parse_selectors(false)

@@ -112,7 +112,7 @@ impl PreparedQuery {
 
 impl Queries {
     /// Clips the steps to the scope, parses the query if that is cheap, and decides whether the results cache applies.
-    pub(crate) fn prepare(
+    pub(crate) async fn prepare(
         &self,
         reader: &Reader,
         request: QueryRequest,
@@ -123,7 +123,14 @@ impl Queries {
         let (times, is_all_hidden) = self.visible_times(&tenant, request.times)?;
         let max_bytes = self.options.limits.max_bytes / AST_BUDGET_DIVISOR;
         let parser = Parser { options: self.parse_options(), max_bytes, times };
-        let ast = parser.parse_if_cheap(&text)?;
+        let ast = match (is_cheap_to_parse(&text), text.contains('~')) {
+            (false, _) => None,
+            (true, false) => Some(parser.parse(&text, &|_| true)?),
+            (true, true) => {
+                let text = text.clone();
+                Some(self.parse_in_turn(&tenant, move || parser.parse(&text, &|_| true)).await??)
+            }
+        };
         let (profiler, trace) = observers.explanation.map(|explained| (explained.profiler, explained.reads)).unzip();
         let caching = CachingOptions {
             lookback: lookback_ms.unwrap_or(self.options.lookback_ms),
@@ -227,12 +234,11 @@ struct Parser {
     times: Times,
 }
 
-impl Parser {
-    fn parse_if_cheap(self, text: &str) -> Result<Option<Ast>, QueryError> {
-        let is_cheap = text.len() <= MAX_EAGER_BYTES && text.matches('~').count() <= MAX_EAGER_TILDES;
-        is_cheap.then(|| self.parse(text, &|_| true)).transpose()
-    }
+fn is_cheap_to_parse(text: &str) -> bool {
+    text.len() <= MAX_EAGER_BYTES && text.matches('~').count() <= MAX_EAGER_TILDES
+}
 
+impl Parser {
     fn parse_charged(self, active: &ActiveQuery) -> Result<Arc<Ast>, QueryError> {
         let parsed = active.budget.with_temporary_charge(|admit| self.parse(&active.job.text, admit));
         Ok(Arc::new(parsed.map_err(EvalError::Bytes)??))

@@ -23,7 +23,7 @@ use crate::reader::Reader;
 use crate::rule::RuleQuery;
 use crate::stats::top::{Reads, Run};
 use crate::storage::rollups::EXPIRED_WARNING;
-use metrolith_model::TenantId;
+use metrolith_model::{TenantId, turns};
 use metrolith_promql::ast::Ast;
 use metrolith_promql::exec::Times;
 use metrolith_promql::exec::error::Error as EvalError;
@@ -84,6 +84,8 @@ impl Queries {
                 let result = definitive_result(result.map(|result| result.value))?;
                 let elapsed = clock.monotonic().saturating_sub(started);
                 let outcome = result.as_ref().map_or_else(|e| JobOutcome::Failed(e), |_| JobOutcome::Succeeded);
+                // The job is charged at checkpoints, and a small query passes none.
+                turns::checkpoint();
                 top.record(active, Run { text: &query.text, elapsed, outcome, reads_before }, clock.now_ms());
                 Some((result, elapsed))
             };

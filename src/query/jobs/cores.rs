@@ -5,7 +5,7 @@
 //! *Flow:* a thread starts computing at once. At each checkpoint it is charged its CPU time, and pauses if there are
 //! enough threads with lower debts to fill the cores. A core that becomes free goes to the best paused thread.
 //!
-//! *Invariants:* no thread stays paused while a core is free, or for longer than [`MAX_PAUSE`].
+//! *Invariants:* no thread stays paused while a core is free, or for longer than [`MAX_PAUSE`] once it has begun.
 //!
 //! *Not here:* the debts (`accounts`), where a thread may pause (`model::turns`).
 
@@ -111,6 +111,8 @@ struct ThreadTurn {
     /// The pauses of a helper do not count as waiting: the job's own thread may go on meanwhile.
     is_helper: bool,
     is_waiting: bool,
+    /// Whether it has passed a checkpoint. Before its work begins, it holds no lock.
+    has_begun: bool,
     /// The thread's CPU time when it was last charged; `None` before it has begun.
     charged_until: Option<Duration>,
     /// What it has computed since it was last paused.
@@ -125,6 +127,7 @@ impl ThreadTurn {
             thread,
             is_helper,
             is_waiting: true,
+            has_begun: false,
             charged_until: None,
             slice: Duration::ZERO,
         }
@@ -141,7 +144,13 @@ impl ThreadTurn {
     fn await_core(&self, mut threads: MutexGuard<'_, Threads>) {
         let since = self.cores.clock.monotonic();
         let position = |threads: &Threads| threads.paused.iter().position(|other| Arc::ptr_eq(other, &self.thread));
-        self.thread.resumed.wait_while_for(&mut threads, |threads| position(threads).is_some(), MAX_PAUSE);
+        let is_paused = |threads: &mut Threads| position(threads).is_some();
+        if self.has_begun {
+            self.thread.resumed.wait_while_for(&mut threads, is_paused, MAX_PAUSE);
+        } else {
+            // Otherwise all waiting threads would soon run at once, if their work has no checkpoints.
+            self.thread.resumed.wait_while(&mut threads, is_paused);
+        }
         if let Some(at) = position(&threads) {
             let overdue = threads.paused.remove(at);
             threads.computing.push(overdue);
@@ -164,6 +173,7 @@ impl Turn for ThreadTurn {
             self.await_core(threads);
             self.slice = Duration::ZERO;
         }
+        self.has_begun = true;
     }
 
     fn set_waiting(&mut self, is_waiting: bool) {
@@ -194,6 +204,7 @@ impl Drop for ThreadTurn {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Barrier;
     use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
     use super::*;
@@ -255,18 +266,22 @@ mod tests {
     #[test]
     fn a_thread_that_is_paused_with_a_lock_is_no_deadlock() {
         let (accounts, cores) = (Accounts::default(), Cores::new(1, Arc::new(SystemClock::new())));
-        let (heavy, shared) = (accounts.job_of("a/ada"), Mutex::new(0));
+        let (heavy, shared, has_lock) = (accounts.job_of("a/ada"), Mutex::new(0), Barrier::new(2));
         heavy.charge(MAX_DEBT, 1);
         std::thread::scope(|scope| {
-            turns::take(Some(cores.turn(&accounts.job_of("b/eve"))), || {
-                scope.spawn(|| {
+            scope.spawn(|| {
+                turns::take(Some(cores.turn(&heavy)), || {
                     let mut value = shared.lock();
-                    turns::take(Some(cores.turn(&heavy)), || *value = 7);
+                    has_lock.wait();
+                    while cores.threads.lock().computing.len() < 2 {
+                        std::thread::yield_now();
+                    }
+                    turns::checkpoint();
+                    *value = 7;
                 });
-                while *shared.lock() == 0 {
-                    std::thread::yield_now();
-                }
             });
+            has_lock.wait();
+            turns::take(Some(cores.turn(&accounts.job_of("b/eve"))), || assert_eq!(*shared.lock(), 7));
         });
         assert!(heavy.wait() >= MAX_PAUSE);
     }

@@ -13,6 +13,7 @@
 //! *Not here:* the work itself (`query::frontend`, `lookups::lookup`, `lookups::read`).
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -36,6 +37,7 @@ use crate::storage::heads::{LocalShards, behind};
 use crate::storage::source::unless_cancelled;
 use metrolith_catalog::store::fetch_stats::with_fetch_stats;
 use metrolith_env::work::WaitFor;
+use metrolith_model::cold::CollectTree;
 use metrolith_model::error::Error;
 use metrolith_model::{TenantId, work_limit};
 
@@ -213,10 +215,31 @@ impl Queries {
         })
     }
 
+    /// Parses a request at the cost of its sender. Compiling its regular expressions can take longer than answering it.
+    pub async fn parse_in_turn<T: Send + 'static>(
+        &self,
+        tenant: &TenantId,
+        parse: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Interrupted> {
+        self.claim(tenant).compute(Box::pin(async move { parse() })).await.map_err(|e| {
+            tracing::error!(error = %e, "cannot parse a request");
+            Interrupted::Lost
+        })
+    }
+
+    /// A query across tenants belongs to those that have data, so that an invented name makes no new owner.
     pub(crate) fn claim(&self, tenant: &TenantId) -> Claim {
         let Querier { config, shards, meta, .. } = &*self.querier;
         let has_data = |member: &TenantId| config.reads_servers(member) || shards.has_data(&meta.current(), member);
-        self.scheduler.claim(tenant, || tenant.members().iter().any(has_data))
+        if !tenant.is_union() {
+            return self.scheduler.claim(tenant, || has_data(tenant));
+        }
+        let owners: BTreeSet<TenantId> = tenant.members().into_iter().filter(has_data).collect_tree();
+        match owners.first() {
+            None => self.scheduler.claim(tenant, || false),
+            Some(only) if owners.len() == 1 => self.scheduler.claim(only, || true),
+            Some(_) => self.scheduler.claim(&TenantId::union_of(&owners), || true),
+        }
     }
 
     #[metrolith_macros::boxed]

@@ -93,7 +93,7 @@ impl Claim {
         self.scheduler.cores.charge(&self.account, || call_with_account(&self.account, work))
     }
 
-    /// Awaits `work`, which encodes or compresses a part of the job's answer in a few milliseconds. It moves to a
+    /// Awaits short `work`, such as parsing the job's request or encoding a part of its answer. It moves to a
     /// thread only if the node is busy, because that costs a tenth as much again.
     pub async fn compute<T: Send + 'static>(&self, mut work: BoxFuture<'static, T>) -> io::Result<T> {
         let on_worker = poll_fn(|context| match self.spare_worker().filter(|_| self.scheduler.cores.has_free()) {

@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 
 use super::chunk::Chunk;
 use super::external::{all_outgoing, for_stored_series};
+use crate::chunked::BODY_CHUNK_BYTES;
 use crate::evaluation::resolution::Resolution;
 use crate::frontend::{Queries, check_length};
 use crate::jobs::active::{ActiveQuery, JobOutput, QueryJob};
@@ -36,7 +37,7 @@ use metrolith_promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
 const MAX_SAMPLES: u64 = 50_000_000;
 /// A frame is sent once its chunks reach this size.
 const FRAME_BYTES: usize = 1 << 20;
-/// Frames buffered for the client.
+/// Groups of frames that are buffered for the client.
 const BUFFERED_FRAMES: usize = 2;
 
 /// One query of a request.
@@ -85,7 +86,7 @@ impl Queries {
         .await
     }
 
-    /// Streams `ChunkedReadResponse` frames as they are produced. The last item may be an error.
+    /// Streams `ChunkedReadResponse` frames in groups, as they are produced. The last item may be an error.
     pub fn read_chunks(
         self: &Arc<Self>,
         reader: &Reader,
@@ -99,12 +100,19 @@ impl Queries {
         spawn(with_origin(Origin::current(), async move {
             let work = this.job(&reader, job, None, move |querier, active, runtime| {
                 let source = querier.source(active).with_rollups(resolution == Resolution::Auto);
-                queries.into_iter().enumerate().try_for_each(|(index, query)| {
+                // A frame is often one short series. Sending each alone would cost more than reading it.
+                let mut pending = Vec::new();
+                for (index, query) in queries.into_iter().enumerate() {
                     let found = select(&source, query, &external, active, runtime)?;
-                    send_chunks(found, (index as i64, has_starts), active, &|frame| {
-                        send(&frames, frame, active, runtime)
-                    })
-                })
+                    send_chunks(found, (index as i64, has_starts), active, &mut |frame| {
+                        pending.extend_from_slice(&frame);
+                        if pending.len() < BODY_CHUNK_BYTES {
+                            return Ok(());
+                        }
+                        send(&frames, std::mem::take(&mut pending).into(), active, runtime)
+                    })?;
+                }
+                if pending.is_empty() { Ok(()) } else { send(&frames, pending.into(), active, runtime) }
             });
             // If the receiver closes, the job is dropped, which cancels it.
             let outcome = tokio::select! {
@@ -224,7 +232,7 @@ fn send_chunks(
     found: SeriesSet,
     (query_index, has_starts): (i64, bool),
     active: &ActiveQuery,
-    send: &dyn Fn(Bytes) -> Result<(), Error>,
+    send: &mut dyn FnMut(Bytes) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut columns = Columns::default();
     for mut series in found.series {

@@ -125,10 +125,11 @@ impl DailyLoad {
         chosen.map(|(key, (tenants, _))| Entry::of(key, tenants)).collect()
     }
 
-    /// The load of the chosen tenants on each day that overlaps `range`, by the start of the day.
+    /// The load of the chosen tenants on each day that overlaps `range`, by the start of the day. A range that ends
+    /// at midnight leaves the day that begins then to the next range.
     pub fn days(&self, range: TimeRange, is_chosen: &dyn Fn(&str) -> bool) -> BTreeMap<i64, Loads> {
         let record = self.record.lock();
-        let days = record.days().into_iter().filter(|day_ms| (day_of(range.start)..=range.end).contains(day_ms));
+        let days = record.days().into_iter().filter(|day_ms| (day_of(range.start)..range.end).contains(day_ms));
         let totals = days.map(|day_ms| (day_ms, record.total(day_ms, is_chosen)));
         totals.filter(|(_, loads)| !loads.is_empty()).collect_tree()
     }
@@ -257,6 +258,14 @@ mod tests {
             after = page.version;
         }
         assert_eq!(queries_by_day(&newcomer), Vec::from_iter((100..500).map(|day| (day, 1))));
+    }
+
+    #[test]
+    fn adjacent_periods_do_not_share_a_day() {
+        let node = process("n1", DAY_MS);
+        query(&node, 1, DAY_MS + 5);
+        let days = |start, end| node.days(TimeRange::new(start, end), &|_| true).len();
+        assert_eq!([days(0, DAY_MS), days(DAY_MS, 2 * DAY_MS), days(DAY_MS + 7, DAY_MS + 9)], [0, 1, 1]);
     }
 
     #[test]

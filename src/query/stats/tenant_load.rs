@@ -28,8 +28,10 @@ const MAX_EXPORTED: usize = 1000;
 /// Queries across tenants can name very many combinations.
 const MAX_METERS: usize = 10_000;
 
-/// The name, the help text and the value of each metric.
-const METRICS: [(&str, &str, fn(&Load) -> f64); 6] = [
+/// The name, the help text and the value of a metric.
+type Metric = (&'static str, &'static str, fn(&Load) -> f64);
+
+const METRICS: [Metric; 6] = [
     ("tenant_queries", "Queries and look-ups of a tenant, with those of its rules", |load| load.queries as f64),
     ("tenant_query_failures", "Those that failed, or that the client gave up", |load| load.failures as f64),
     ("tenant_query_cpu_seconds", "CPU time that this node spent on a tenant's queries", Load::cpu_seconds),

@@ -43,6 +43,7 @@ const MAX_MARKED_TENANTS: usize = 10_000;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub enum Figure {
     TotalTime,
+    CpuTime,
     MaxTime,
     PeakBytes,
     Samples,
@@ -56,7 +57,7 @@ pub(crate) struct Run<'a> {
     pub text: &'a str,
     pub elapsed: Duration,
     pub outcome: JobOutcome<'a>,
-    /// The reads of the job before this run began.
+    /// The reads and CPU time of the job before this run began.
     pub reads_before: Reads,
 }
 
@@ -64,6 +65,7 @@ pub(crate) struct Run<'a> {
 pub(crate) struct Reads {
     samples: u64,
     bucket_bytes: u64,
+    cpu: Duration,
 }
 
 /// The runs of one query.
@@ -78,6 +80,8 @@ pub struct QueryTotals {
     /// Runs that failed or that the caller abandoned.
     pub failures: u64,
     pub total_time: Duration,
+    /// On this node, without sending the answer.
+    pub cpu: Duration,
     pub max_time: Duration,
     pub peak_bytes: u64,
     pub samples: u64,
@@ -97,6 +101,7 @@ pub struct CallerTotals {
     pub origin: Arc<Origin>,
     pub count: u64,
     pub total_time: Duration,
+    pub cpu: Duration,
 }
 
 /// The queries of some periods.
@@ -186,7 +191,8 @@ impl TopQueries {
 impl Reads {
     /// The reads of a job so far.
     pub(crate) fn of(active: &ActiveQuery) -> Self {
-        Self { samples: active.cost.lock().samples, bucket_bytes: active.fetched.totals().bytes }
+        let samples = active.cost.lock().samples;
+        Self { samples, bucket_bytes: active.fetched.totals().bytes, cpu: active.claim.account.cpu() }
     }
 }
 
@@ -250,8 +256,8 @@ impl Period {
 }
 
 impl Figure {
-    const ALL: [Self; 6] =
-        [Self::TotalTime, Self::MaxTime, Self::PeakBytes, Self::Samples, Self::Count, Self::Failures];
+    const ALL: [Self; 7] =
+        [Self::TotalTime, Self::CpuTime, Self::MaxTime, Self::PeakBytes, Self::Samples, Self::Count, Self::Failures];
 }
 
 impl QueryTotals {
@@ -263,6 +269,7 @@ impl QueryTotals {
             JobOutcome::Failed(error) => Some(&error[..error.floor_char_boundary(MAX_ERROR_BYTES)]),
             JobOutcome::Abandoned => Some("the caller stopped waiting"),
         };
+        let cpu = reads.cpu.saturating_sub(reads_before.cpu);
         Self {
             tenant: job.tenant.clone(),
             kind: job.kind,
@@ -271,6 +278,7 @@ impl QueryTotals {
             count: 1,
             failures: u64::from(error.is_some()),
             total_time: elapsed,
+            cpu,
             max_time: elapsed,
             peak_bytes: active.peak_bytes(),
             samples: reads.samples.saturating_sub(reads_before.samples),
@@ -279,7 +287,7 @@ impl QueryTotals {
             last_origin: Arc::clone(active.origin()),
             last_times: job.times,
             last_error: error.map(Arc::from),
-            callers: vec![CallerTotals { origin: Arc::clone(active.origin()), count: 1, total_time: elapsed }],
+            callers: vec![CallerTotals { origin: Arc::clone(active.origin()), count: 1, total_time: elapsed, cpu }],
         }
     }
 
@@ -290,6 +298,7 @@ impl QueryTotals {
             count: self.count + later.count,
             failures: self.failures + later.failures,
             total_time: self.total_time + later.total_time,
+            cpu: self.cpu + later.cpu,
             max_time: self.max_time.max(later.max_time),
             peak_bytes: self.peak_bytes.max(later.peak_bytes),
             samples: self.samples + later.samples,
@@ -304,10 +313,11 @@ impl QueryTotals {
         if let Some(known) = self.callers.iter_mut().find(|known| known.origin == later.origin) {
             known.count += later.count;
             known.total_time += later.total_time;
+            known.cpu += later.cpu;
             return;
         }
         if self.callers.len() >= MAX_CALLERS {
-            self.callers.cold_sort_by_key(|known| Reverse(known.total_time));
+            self.callers.cold_sort_by_key(|known| Reverse(known.cpu));
             self.callers.pop();
         }
         self.callers.push(later);
@@ -317,6 +327,7 @@ impl QueryTotals {
     pub fn figure(&self, figure: Figure) -> u128 {
         match figure {
             Figure::TotalTime => self.total_time.as_nanos(),
+            Figure::CpuTime => self.cpu.as_nanos(),
             Figure::MaxTime => self.max_time.as_nanos(),
             Figure::PeakBytes => self.peak_bytes.into(),
             Figure::Samples => self.samples.into(),

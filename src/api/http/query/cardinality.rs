@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use serde_json::{Value, json};
 
+use super::text::parse_in_turn;
 use crate::http::app::App;
 use crate::http::params::Params;
 use crate::http::reply::{ApiError, ErrorType};
@@ -91,10 +92,11 @@ async fn count_labels(
     params: &Params,
 ) -> Result<JobOutput<LabelCounts>, ApiError> {
     let text = params.get("selector").unwrap_or_default().to_owned();
-    let matchers = match text.as_str() {
-        "" => Vec::new(),
-        text => parse_selector(text).map_err(|e| ApiError::parameter("selector", e))?,
+    let parse = |params: &Params| match params.get("selector").unwrap_or_default() {
+        "" => Ok(Vec::new()),
+        text => parse_selector(text).map_err(|e| ApiError::parameter("selector", e)),
     };
+    let matchers = parse_in_turn(app, &tenant, params, parse).await?;
     // Mimir's two methods are accepted, but both count all matching series in the heads.
     match params.get("count_method") {
         None | Some("inmemory" | "active") => {}

@@ -13,6 +13,7 @@ use axum::response::Response;
 use futures::FutureExt;
 
 use super::evaluate::parse_ast;
+use super::text::parse_in_turn;
 use crate::http::app::App;
 use crate::http::body::JsonList;
 use crate::http::params::Params;
@@ -37,8 +38,10 @@ pub(super) async fn exemplars(
     if range.is_empty() {
         return Err(ApiError::new(ErrorType::BadData, "end timestamp must not be before start timestamp"));
     }
+    let own_app = app.clone();
     // Prometheus does not name the parameter here.
-    let selectors = selectors_of(&parse_ast(&app, &params).map_err(|e| ApiError::new(ErrorType::BadData, e))?);
+    let parse = move |params: &Params| parse_ast(&own_app, params).map_err(|e| ApiError::new(ErrorType::BadData, e));
+    let selectors = selectors_of(&parse_in_turn(&app, &tenant, &params, parse).await?);
     if selectors.is_empty() {
         return Ok(no_data());
     }

@@ -17,7 +17,8 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-use super::external_labels;
+use super::text::parse_in_turn;
+use super::{external_labels, labels};
 use crate::http::app::App;
 use crate::http::body::{BODY_CHUNK_BYTES, ChunkedBody, response_of};
 use crate::http::params::Params;
@@ -44,9 +45,9 @@ pub(in crate::http) async fn federate(
     headers: HeaderMap,
     params: Params,
 ) -> Response {
-    let selectors = match params.selectors() {
+    let selectors = match parse_in_turn(&app, &tenant, &params, labels::selectors).await {
         Ok(selectors) => selectors,
-        Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
+        Err(e) => return (e.error_type.parts().1, e.message).into_response(),
     };
     let external = match external_labels::of_request(&app, &params) {
         Ok(labels) => labels,

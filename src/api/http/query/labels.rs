@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::evaluate::TRUNCATED;
 use super::evaluate::is_set;
+use super::text::parse_in_turn;
 use crate::http::app::App;
 use crate::http::body::{BODY_CHUNK_BYTES, ChunkedBody, JsonList};
 use crate::http::params::Params;
@@ -42,7 +43,8 @@ pub(super) async fn series(
         return Err(ApiError::new(ErrorType::BadData, "no match[] parameter provided"));
     }
     let (limit, range) = (params.limit()?, range(&params)?);
-    let selectors = params.selectors().map_err(|e| ApiError::parameter("match[]", e))?;
+    let parse = |params: &Params| params.selectors().map_err(|e| ApiError::parameter("match[]", e));
+    let selectors = parse_in_turn(&app, &tenant, &params, parse).await?;
     if params.get("track") != Some("false") {
         app.queries.record_use(&reader, &tenant, &selectors, None);
     }
@@ -69,7 +71,8 @@ pub(super) async fn names(
     Tenants(tenant): Tenants,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
+    let (limit, range) = (params.limit()?, range(&params)?);
+    let selectors = parse_in_turn(&app, &tenant, &params, selectors).await?;
     let job = job(tenant, QueryKind::Labels, &params, &selectors);
     let reader = with_partial_response(reader, &params);
     let found = app.queries.look_up_list(&reader, (job, ""), move |querier, active| {
@@ -86,7 +89,8 @@ pub(super) async fn values(
     LabelName(name): LabelName,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
+    let (limit, range) = (params.limit()?, range(&params)?);
+    let selectors = parse_in_turn(&app, &tenant, &params, selectors).await?;
     if params.get("track") != Some("false") {
         app.queries.record_use(&reader, &tenant, &selectors, Some(&name));
     }
@@ -208,7 +212,7 @@ fn integer_parameter(params: &Params, name: &str) -> Result<Option<i64>, ApiErro
 }
 
 /// Parses `match[]` for the label endpoints. As in Prometheus, an error omits the parameter name; `series` includes it.
-fn selectors(params: &Params) -> Result<Vec<Vec<Matcher>>, ApiError> {
+pub(super) fn selectors(params: &Params) -> Result<Vec<Vec<Matcher>>, ApiError> {
     params.selectors().map_err(|e| ApiError::new(ErrorType::BadData, e))
 }
 

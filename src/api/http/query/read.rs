@@ -51,9 +51,10 @@ pub(super) async fn read(
         Ok(options) => options,
         Err(e) => return (StatusCode::BAD_REQUEST, e.message).into_response(),
     };
-    let (queries, response_type) = match decode(&body) {
-        Ok(decoded) => decoded,
-        Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
+    let (queries, response_type) = match app.queries.parse_in_turn(&tenant, move || decode(&body)).await {
+        Ok(Ok(decoded)) => decoded,
+        Ok(Err(message)) => return (StatusCode::BAD_REQUEST, message).into_response(),
+        Err(e) => return read_error(&e.into()),
     };
     if let Some(caveat) = app.queries.querier.tables.caveat(&tenant) {
         let message = format!("{caveat}. Remote read cannot warn: ask another node, or retry when the bucket is back");

@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::metric_metadata::MetricMetadata;
 use super::metric_stats::{MetricStats, StatsKey, StatsRecord, StatsRequest};
+use super::text::parse_in_turn;
 use crate::http::access::WebConfig;
 use crate::http::app::App;
 use crate::http::body::{BODY_CHUNK_BYTES, ChunkedBody, response_of};
@@ -128,11 +129,13 @@ async fn respond(
     reader: &Reader,
     Tenants(tenant): Tenants,
     params: &Params,
-    endpoint: &str,
+    endpoint: &'static str,
     target: SearchTarget,
     details: MetricDetails,
 ) -> Result<Response, ApiError> {
-    let search_request = search_request(params, endpoint, app.queries.now_ms(), details)?;
+    let now_ms = app.queries.now_ms();
+    let parse = move |params: &Params| search_request(params, endpoint, now_ms, details);
+    let search_request = parse_in_turn(app, &tenant, params, parse).await?;
     let stats = match search_request.details.stats {
         true => Some(
             StatsRequest::new(

@@ -18,8 +18,9 @@ use metrolith_model::time::HOUR_MS;
 use metrolith_query::stats::top::{Figure, HISTORY_MS};
 
 const DEFAULT_LIMIT: usize = 20;
-const SORT_ORDERS: [(&str, Figure); 6] = [
+const SORT_ORDERS: [(&str, Figure); 7] = [
     ("total_time", Figure::TotalTime),
+    ("cpu_time", Figure::CpuTime),
     ("max_time", Figure::MaxTime),
     ("peak_bytes", Figure::PeakBytes),
     ("samples", Figure::Samples),

@@ -16,7 +16,7 @@ use super::tenant_survey::TenantSurvey;
 use crate::http::app::App;
 use crate::http::listing::{Page, choices};
 use crate::http::params::Params;
-use crate::http::reply::{ApiError, success_of};
+use crate::http::reply::{ApiError, ErrorType, success_of};
 use crate::http::restriction::AsReader;
 use crate::http::tenant::Tenant;
 use metrolith_model::cold::{ColdSort, CollectTree};
@@ -83,7 +83,7 @@ pub(in crate::http) async fn of_all_tenants(
     let chosen: BTreeSet<TenantId> = chosen.collect_tree::<Result<_, _>>()?;
     report.add_queries(&app, &|name| chosen.is_empty() || chosen.iter().any(|tenant| tenant.as_str() == name));
     let tenants = match chosen.is_empty() {
-        true => TenantSurvey::take(&app, None).await.tenants.into_keys().collect_tree(),
+        true => all_tenants(&app).await?,
         false => chosen,
     };
     let job = QueryJob {
@@ -99,6 +99,17 @@ pub(in crate::http) async fn of_all_tenants(
     });
     let found = lookup.await.map_err(|e| ApiError::of(&e))?;
     Ok(success_of(&found.value, found.active))
+}
+
+/// Fails rather than leave out a tenant that only an unreachable shard knows.
+async fn all_tenants(app: &App) -> Result<BTreeSet<TenantId>, ApiError> {
+    let survey = TenantSurvey::take(app, None).await;
+    if !survey.has_all_shards {
+        let message =
+            "cannot list all tenants, because a shard has no reachable leader: try again, or name them in `tenant`";
+        return Err(ApiError::new(ErrorType::Unavailable, message));
+    }
+    Ok(survey.tenants.into_keys().collect_tree())
 }
 
 impl UsageReport {
