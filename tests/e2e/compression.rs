@@ -188,7 +188,8 @@ async fn each_receiver_gets_what_it_takes_and_a_change_of_receivers_loses_nothin
 async fn bodies_that_expand_beyond_the_limit_are_refused_within_the_budget() {
     const INFLIGHT_BYTES: u64 = 96 << 20;
     let dir = tempfile::tempdir().unwrap();
-    let setup = Setup::new(dir.path()).flag("shards", "1");
+    // Freed pages would count too: a node gives them back at once only near its memory limit.
+    let setup = Setup::new(dir.path()).flag("shards", "1").env("_RJEM_MALLOC_CONF", "dirty_decay_ms:0");
     let node = setup.flag("write-max-inflight-bytes", &INFLIGHT_BYTES.to_string()).start().await;
     // Each expands to 4 GiB. The zstd frames have no content size, and a window of 128 MiB.
     let zeros = vec![0; 16 << 20];
@@ -209,7 +210,6 @@ async fn bodies_that_expand_beyond_the_limit_are_refused_within_the_budget() {
     for (path, status) in [("/api/v1/write", 400), ("/v1/metrics", 413), ("/write", 413), ("/metrics/job/j", 413)] {
         join_all(bodies.iter().cycle().take(4).map(|body| refuse(path, status, body))).await;
     }
-    // The allocator keeps freed buffers for a while.
     let growth = memory::peak(node.program.pid()).saturating_sub(before);
-    assert!(growth < 2 * INFLIGHT_BYTES, "{growth}");
+    assert!(growth < INFLIGHT_BYTES + INFLIGHT_BYTES / 2, "{growth}");
 }

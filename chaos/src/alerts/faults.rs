@@ -225,12 +225,13 @@ impl Faults {
             let panels = self.dashboards.get(&url, "status/active_queries", &[], REQUEST_TIMEOUT).await?;
             let panels = panels.as_array().context("no list of queries")?.len();
             let probe = [("query", "vector(1)"), ("timeout", "100ms")];
-            let answer = self.api.get(&url, "query", &probe, REQUEST_TIMEOUT).await;
+            let answer = self.dashboards.get(&url, "query", &probe, REQUEST_TIMEOUT).await;
             let timed_out = answer.as_ref().is_err_and(|e| e.to_string().contains("timeout"));
             ensure!(timed_out && panels >= PANELS_PER_NODE / 2, "{url} has {panels} queries, and answers {answer:?}");
+            self.api.get(&url, "query", &probe[..1], REQUEST_TIMEOUT).await.context("the query of another tenant")?;
             waiting += panels;
         }
-        Ok(format!("vector(1) times out on every node, behind {waiting} queries"))
+        Ok(format!("vector(1) times out on every node behind {waiting} queries, except for another tenant"))
     }
 
     /// The size of the fullest node's heads.

@@ -132,7 +132,9 @@ mod tests {
         let worker = claim.spare_worker().unwrap();
         assert_eq!(thread_of_work(&claim).await, query_thread);
         drop(worker);
-        let mut turn = claim.scheduler.cores.turn(&claim.account);
+        let heavy = claim.scheduler.claim(&TenantId::anonymous(), || true).account;
+        heavy.charge(Duration::from_secs(1), 1);
+        let mut turn = claim.scheduler.cores.turn(&heavy);
         turn.set_waiting(false);
         assert_eq!(thread_of_work(&claim).await, query_thread);
         assert!(claim.account.cpu() > Duration::ZERO);

@@ -33,11 +33,17 @@ type Metric = (&'static str, &'static str, fn(&Load) -> f64);
 
 const METRICS: [Metric; 6] = [
     ("tenant_queries", "Queries and look-ups of a tenant, with those of its rules", |load| load.queries as f64),
-    ("tenant_query_failures", "Those that failed, or that the client gave up", |load| load.failures as f64),
+    ("tenant_query_failures", "A tenant's queries that failed, or that the client gave up", |load| {
+        load.failures as f64
+    }),
     ("tenant_query_cpu_seconds", "CPU time that this node spent on a tenant's queries", Load::cpu_seconds),
-    ("tenant_query_wait_seconds", "Time that they waited for a slot or a core", |load| load.wait_ns as f64 / 1e9),
-    ("tenant_query_samples", "Samples that they read", |load| load.samples as f64),
-    ("tenant_query_fetched_bytes", "Bytes that they fetched from the bucket", |load| load.bucket_bytes as f64),
+    ("tenant_query_wait_seconds", "Time that a tenant's queries waited for a slot or a core", |load| {
+        load.wait_ns as f64 / 1e9
+    }),
+    ("tenant_query_samples", "Samples that a tenant's queries read", |load| load.samples as f64),
+    ("tenant_query_fetched_bytes", "Bytes that a tenant's queries fetched from the bucket", |load| {
+        load.bucket_bytes as f64
+    }),
 ];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -26,7 +26,7 @@ use metrolith_promql::parse_selector;
 use metrolith_query::frontend::check_length;
 use metrolith_query::jobs::budget::QueryScope;
 use metrolith_query::stats::daily_load::Loads;
-use metrolith_query::stats::tenant_load::Load;
+use metrolith_query::stats::tenant_load::{Load, OTHER_TENANTS};
 use metrolith_query::stats::usage::{Usage, UsageRequest, UsageRow, Volume};
 use metrolith_query::{QueryJob, QueryKind};
 
@@ -81,7 +81,8 @@ pub(in crate::http) async fn of_all_tenants(
     let mut report = UsageReport::of(&app, &params, &["tenant"])?;
     let chosen = params.all("tenant").map(|name| TenantId::new(name).map_err(|e| ApiError::parameter("tenant", e)));
     let chosen: BTreeSet<TenantId> = chosen.collect_tree::<Result<_, _>>()?;
-    report.add_queries(&app, &|name| chosen.is_empty() || chosen.iter().any(|tenant| tenant.as_str() == name));
+    let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|tenant| tenant.as_str() == name);
+    report.add_queries(&app, &|name| name != OTHER_TENANTS && is_chosen(name));
     let tenants = match chosen.is_empty() {
         true => all_tenants(&app).await?,
         false => chosen,
