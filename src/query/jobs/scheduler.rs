@@ -27,7 +27,7 @@ use metrolith_env::work::WaitFor;
 use metrolith_env::{Clock, rng};
 use metrolith_model::{TenantId, turns};
 
-/// The threads of all jobs. Slots limit their number.
+/// The threads of all jobs. Slots limit those that evaluate, and open connections those that parse or encode.
 static THREADS: WarmThreads = WarmThreads::new("query", Duration::from_secs(10));
 
 pub struct Scheduler {
