@@ -9,6 +9,8 @@ dashboard_peers     queries, writes and memory on real scrapes, beside VictoriaM
 first_requests      the same queries after a restart, and from a distant bucket: STAGES, QUERIES, SCALE, ROUNDS, NODE_FLAGS
 query_cost          native histograms beside Prometheus, and the round trips of a cold year: PARTS, SERIES
 shape_peers         twelve shapes of queries over a million series, beside VictoriaMetrics: SERIES, QUERIES, HOLD, KEEP
+reads_beside_dashboards  label queries, large answers and rarer functions, beside VictoriaMetrics: SERIES, QUERIES, ROUNDS, NODES
+a_week_of_rollouts  dashboards over a week in which pods are replaced twice a day, beside VictoriaMetrics: SERIES, QUERIES, ROUNDS
 fair_share          small queries of 50 tenants while one floods the nodes, and the CPU time charged to tenants: FLOODS, NODES, SERIES
 history_cost        queries over a generated year, with and without rollups: SERIES, DAYS, QUERY
 remote_cost         bytes and round trips of a sum over a distant Prometheus: SERIES, ROUND_TRIP_MS
@@ -19,6 +21,7 @@ rule_spread         the Kubernetes mixin over a million series, on one node and 
 sender_cost         CPU time of rules over ten senders and over 10,000: SENDERS, RULES, INTERVALS
 alertmanager_peers  CPU time and memory of 100,000 alerts and 10,000 silences, beside upstream's Alertmanager: PARTS, ALERTS, SILENCES
 scrape_peers        CPU time and memory of scraping, beside both servers; OTLP compared with remote write: PARTS, SERIES
+other_ways_in       CPU time of text, InfluxDB and JSON lines, Remote Write 2.0, OTLP and new series, beside both servers: SERIES, QUERIES
 pipeline_cost       CPU time of relabelling and of sending, beside vmagent: SCALE, INTERVALS
 archive_cost        CPU time and bucket requests of the archive, beside those of the writes: MINUTES
 storage_cost        bytes per sample of real scrapes over four weeks, compared with VictoriaMetrics: DAYS
