@@ -1,6 +1,6 @@
 //! Detects the container's memory limit and scales defaults to fit it.
 //!
-//! *Invariants:* explicit settings are unchanged. Defaults keep their proportions and stay in range.
+//! *Invariants:* explicit settings are unchanged. Defaults stay in range, and shrink in proportion.
 //!
 //! *Not here:* handling memory pressure (`memory`, `ingest::limits::gate`, `query::jobs::budget`).
 
@@ -12,6 +12,9 @@ use crate::{ByteSize, Config, Error, LoadedConfig};
 /// Percentage of the memory limit that the memory settings share. Scrapes, discovery, compaction, catalogs,
 /// queues and the allocator use the rest, and whatever the settings leave unused.
 const MEMORY_BUDGET_PERCENT: u64 = 70;
+/// On a large machine, the heads' default grows this much faster than the others, to about half of the memory. Heads
+/// need their memory all the time, whereas a large query can be refused while resident memory is short.
+const HEAD_GROWTH_PERCENT: u64 = 180;
 /// Defaults grow no further on a larger machine.
 const MAX_MEMORY_BYTES: u64 = 256 << 30;
 
@@ -84,7 +87,10 @@ impl LoadedConfig {
         };
         let (mut changed, mut sum) = (Vec::new(), explicit);
         for (name, size, min) in settings.into_iter().filter(|(name, ..)| !self.origins.contains_key(*name)) {
-            let scaled_bytes = (u128::from(size.0) * u128::from(budget) / u128::from(total.max(1))) as u64;
+            let mut scaled_bytes = (u128::from(size.0) * u128::from(budget) / u128::from(total.max(1))) as u64;
+            if name == "head.max_memory_bytes" && scaled_bytes > size.0 {
+                scaled_bytes = size.0 + (scaled_bytes - size.0) / 100 * HEAD_GROWTH_PERCENT;
+            }
             // Whole MiB are easier to read.
             let scaled_size = ByteSize((scaled_bytes >> 20 << 20).max(min.0));
             if scaled_size < *size || budget > total {
@@ -155,9 +161,10 @@ mod tests {
     #[test]
     fn defaults_grow_into_the_memory_that_explicit_settings_leave() {
         for (gib, explicit_head, head_and_queries) in [
-            (16, None, [4, 4]),
-            (256, None, [78, 78]),
-            (4096, None, [78, 78]),
+            (16, None, [7, 4]),
+            (23, None, [11, 7]),
+            (256, None, [139, 78]),
+            (4096, None, [139, 78]),
             (16, Some(8), [8, 2]),
             (512, Some(300), [300, 29]),
         ] {

@@ -9,8 +9,9 @@ use super::protocol;
 use super::state::State;
 
 const IDENTIFIER: &str = "heads";
-/// A series with three hours of samples and its share of those that ended, in heads that are three quarters full.
-const BYTES_PER_SERIES: u64 = 1500;
+/// A series with about two hours of samples, in heads that are three quarters full. So at the limit, memory pressure
+/// flushes a window about an hour before it is due.
+const BYTES_PER_SERIES: u64 = 1100;
 /// People read the limit.
 const ROUNDING: u64 = 100_000;
 
@@ -47,10 +48,10 @@ mod tests {
     #[test]
     fn the_capacity_follows_the_smallest_node_and_its_share_of_the_shards() {
         for (gibs, series) in [
-            (&[7][..], 5_000_000),
-            (&[7, 9, 9], 5_000_000),
-            (&[7; 6], 10_000_000),
-            (&[7; 99], 60_100_000),
+            (&[7][..], 6_800_000),
+            (&[7, 9, 9], 6_800_000),
+            (&[7; 6], 13_600_000),
+            (&[7; 99], 81_900_000),
             (&[7, 0], 0),
         ] {
             let mut state = State { replication: 3, ..State::default() };
