@@ -11,7 +11,7 @@
 use std::io::Read;
 
 use crate::messages::Entries;
-use crate::objects::{OBJECT_BYTES, Object, Source, chain, compute, next_index};
+use crate::objects::{Object, Source, chain, compute, next_index};
 use crate::versions;
 use metrolith_catalog::meta::{self, editor::to_error};
 use metrolith_formats::proto::compressed::compress;
@@ -22,6 +22,9 @@ use metrolith_raft::{EntryRun, Group, Host, StoredSnapshot};
 
 /// A longer chain is replaced by a snapshot, so that one request lists it.
 const MAX_CHAIN_OBJECTS: usize = 500;
+/// Snapshots and entries are split at this size before compression, so that their copies add little to a node's peak.
+/// A shard of 300,000 series logs about as much in a minute.
+const PIECE_BYTES: usize = 16 << 20;
 /// A run of entries is read, compressed and uploaded, which holds about this many copies of it.
 const COPIES_OF_RUN: usize = 4;
 
@@ -102,7 +105,7 @@ impl Mirror<'_> {
 
     async fn read(&self, first: u64, last: u64) -> Result<Option<EntryRun>, Error> {
         let (host, group) = (self.host.clone(), self.group.clone());
-        let bytes = OBJECT_BYTES.min(self.memory_bytes / COPIES_OF_RUN);
+        let bytes = PIECE_BYTES.min(self.memory_bytes / COPIES_OF_RUN);
         compute("read the log".into(), move || host.read_entries(&group, (first, last), bytes)).await
     }
 
@@ -125,12 +128,12 @@ impl Mirror<'_> {
 
     async fn put_snapshot(&self, snapshot: StoredSnapshot) -> Result<Vec<Object>, Error> {
         let StoredSnapshot { last, bytes, crc, mut body } = snapshot;
-        let parts = bytes.div_ceil(OBJECT_BYTES as u64).max(1);
+        let parts = bytes.div_ceil(PIECE_BYTES as u64).max(1);
         let objects = Vec::from_iter((0..parts).map(|part| Object::Snapshot { last, crc: crc.into(), part, parts }));
         for object in &objects {
             let read = move || {
                 let mut part = Vec::new();
-                (&mut body).take(OBJECT_BYTES as u64).read_to_end(&mut part)?;
+                (&mut body).take(PIECE_BYTES as u64).read_to_end(&mut part)?;
                 Ok((compress(&part)?, body))
             };
             let stored;

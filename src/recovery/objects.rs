@@ -27,7 +27,7 @@ use metrolith_model::error::{Error, Kind};
 use metrolith_raft::{Group, GroupId, LogMark};
 
 pub const ARCHIVE: &str = "_metrolith/archive";
-/// The uncompressed size at which snapshots and entries are split.
+/// The largest uncompressed size at which snapshots and entries are split.
 pub const OBJECT_BYTES: usize = 64 << 20;
 const REQUESTS_IN_FLIGHT: usize = 16;
 /// In a versioned bucket, each object is looked for once in so many rounds. For a usual chain, those requests cost about
