@@ -35,7 +35,7 @@ use tokio::sync::{Mutex, Notify};
 
 use super::blocks::{Flush, FlushBlock};
 use super::history::period_ms;
-use super::lanes::{Lanes, flush_bytes};
+use super::lanes::{Lanes, flush_bytes, reserve_further};
 use super::pressure::{HeadMemory, largest_windows};
 use super::trash;
 use crate::IngestError;
@@ -63,6 +63,9 @@ const PRESSURE_CLOSE_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for committing a `Seal`, `Close` or `Flushed` entry, so that a shard without a majority does not block the
 /// others. A later pass proposes the entry again.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long such an entry waits for a snapshot of its shard. One of a million series takes a few seconds.
+const MAX_SNAPSHOT_WAIT: Duration = Duration::from_secs(15);
 
 /// Above this many windows in a head, every pass closes late windows, to stay clear of the head's window limit.
 const MANY_WINDOWS: usize = 256;
@@ -279,7 +282,7 @@ impl Flusher {
 
     async fn flush_in_lane(&self, shard: &Arc<Shard>, lanes: &Lanes) -> Result<(), IngestError> {
         let bytes = flush_bytes(&shard.state.lock_read().head);
-        let reserve = || self.shards.memory.reserve_spare(bytes);
+        let reserve = || reserve_further(&self.shards.memory, bytes);
         lanes.run(reserve, self.flush_shard(shard)).await.inspect_err(|e| {
             self.metrics.flush_failures.inc();
             let message = "flush failed, the windows stay in memory and in the log until it succeeds";
@@ -439,6 +442,9 @@ impl Flusher {
 
 impl Shard {
     pub(super) async fn propose_flush_step(&self, entry: Bytes) -> Result<(), IngestError> {
+        // A step that meets a snapshot has the rest of it encoded at once, while the shard's writes wait. That is still
+        // better than no flush, if the snapshot is stuck.
+        let _ = tokio::time::timeout(MAX_SNAPSHOT_WAIT, self.group.wait_for_snapshots()).await;
         let result = tokio::time::timeout(PROPOSAL_TIMEOUT, self.group.propose(entry)).await;
         result.map_err(|_| self.group.unavailable("timed out committing a flush step"))??;
         Ok(())
