@@ -20,16 +20,20 @@ use metrolith_catalog::store::catalog::actions::{BlockTags, FileStats};
 use metrolith_catalog::store::layout::{DataFile, RAW};
 use metrolith_model::time::{DAY_MS, window_start};
 use metrolith_model::{BlockName, Columns, Epoch, Exemplar, Labels, ShardId, TenantId, TimeRange};
+use metrolith_storage::block::order::{self, Key};
 use metrolith_storage::block::{
     self, BlockWriter, FinishedBlock, FinishedFile, Scratch, SeriesHistograms, SeriesInput, WriterOptions,
 };
-use metrolith_storage::head::{SeriesExemplars, TenantWindow, WindowSeries};
+use metrolith_storage::head::{CopiedSeries, SeriesExemplars, TenantWindow, WindowSeries};
 
 /// A flush writes a tenant's exemplars of at most this many days outside its window, since each day costs a block.
 const MAX_EXEMPLAR_DAYS: usize = 100;
 
 /// The hash and the exemplars of each series.
 type Exemplars = HashMap<Labels, (u64, Vec<Exemplar>)>;
+
+/// Series in the order of a block.
+type SortedSeries = Box<dyn Iterator<Item = WindowSeries>>;
 
 /// A tenant's block, ready to be uploaded.
 pub struct FlushBlock {
@@ -73,32 +77,32 @@ pub(super) struct Flush {
 }
 
 /// The contents of one block.
-#[derive(Default)]
 struct Contents {
     start: i64,
     /// Set if it may span several windows.
     span_ms: Option<i64>,
-    series: Vec<WindowSeries>,
+    series: SortedSeries,
     exemplars: Exemplars,
 }
 
 impl Flush {
     pub(super) fn of_window(&self, part: TenantWindow) -> Result<FlushBlock, IngestError> {
         let (exemplars, outside) = split_exemplars(&part.tenant, part.exemplars, self.window.start);
-        let inside = Contents { start: self.window.start, span_ms: None, series: part.series, exemplars };
+        let inside = Contents { start: self.window.start, span_ms: None, series: sorted(part.series), exemplars };
         self.encode(part.tenant, vec![inside], outside)
     }
 
     pub(super) fn of_history(&self, part: TenantWindow, period_ms: i64) -> Result<FlushBlock, IngestError> {
         let mut periods = BTreeMap::<i64, (TimeRange, Vec<WindowSeries>)>::new();
-        for (period, range, series) in part.series.into_iter().flat_map(|series| series.by_period(period_ms)) {
+        for (period, range, series) in sorted(part.series).flat_map(|series| series.by_period(period_ms)) {
             let (all, members) = periods.entry(period).or_insert((range, Vec::new()));
             *all = TimeRange::new(all.start.min(range.start), all.end.max(range.end));
             members.push(series);
         }
         let contents = periods.into_values().map(|(range, series)| {
             let start = window_start(range.start);
-            Contents { start, span_ms: Some(range.end - start + 1), series, ..Contents::default() }
+            let span_ms = Some(range.end - start + 1);
+            Contents { start, span_ms, series: Box::new(series.into_iter()), exemplars: Exemplars::new() }
         });
         // No window starts there, so all exemplars are outside.
         let (_, outside) = split_exemplars(&part.tenant, part.exemplars, i64::MAX);
@@ -114,8 +118,9 @@ impl Flush {
         let Self { shard, epoch, window, .. } = *self;
         blocks.extend(outside.into_iter().map(|(start, exemplars)| Contents {
             start,
+            span_ms: None,
+            series: Box::new(std::iter::empty()),
             exemplars,
-            ..Contents::default()
         }));
         let mut flushed = FlushBlock { tenant, files: Vec::new(), samples: 0 };
         for Contents { start, span_ms, series, exemplars } in blocks {
@@ -124,7 +129,7 @@ impl Flush {
                 false => BlockName::of_flush(epoch, shard, start, window.sequence),
             };
             let options = span_ms.into_iter().fold(WriterOptions::flush(name), WriterOptions::spanning);
-            let block = encode_block(options.for_tenant(&flushed.tenant), &series, exemplars)?;
+            let block = encode_block(options.for_tenant(&flushed.tenant), series, exemplars)?;
             let first_window = self.windows.iter().find(|(other, _)| *other == start);
             let tags = BlockTags {
                 range: TimeRange::new(block.min_ts, block.max_ts),
@@ -152,10 +157,11 @@ pub fn encode_window(
     mut next_name: impl FnMut() -> BlockName,
 ) -> Result<Vec<FinishedBlock>, IngestError> {
     let (inside, outside) = split_exemplars(&part.tenant, part.exemplars, start);
-    let all = std::iter::once((&part.series[..], inside)).chain(outside.into_iter().map(|(_, day)| (&[][..], day)));
-    all.filter(|(series, exemplars)| !(series.is_empty() && exemplars.is_empty()))
+    let all = std::iter::once((part.series, inside));
+    all.chain(outside.into_iter().map(|(_, day)| (CopiedSeries::default(), day)))
+        .filter(|(series, exemplars)| !(series.is_empty() && exemplars.is_empty()))
         .map(|(series, exemplars)| {
-            encode_block(WriterOptions::flush(next_name()).for_tenant(&part.tenant), series, exemplars)
+            encode_block(WriterOptions::flush(next_name()).for_tenant(&part.tenant), sorted(series), exemplars)
         })
         .collect()
 }
@@ -201,26 +207,38 @@ pub fn files_of(block: FinishedBlock, tags: &BlockTags, modified_ms: i64) -> blo
     block.files.into_iter().map(add).collect()
 }
 
-fn encode_block(
-    options: WriterOptions,
-    series: &[WindowSeries],
-    exemplars: Exemplars,
-) -> Result<FinishedBlock, IngestError> {
-    let with_samples = series.iter().map(|series| (&series.labels, series.hash, Some(series)));
-    let with_exemplars = exemplars.iter().map(|(labels, (hash, _))| (labels, *hash, None));
-    let mut all: Vec<_> = with_samples.chain(with_exemplars).map(|row| (block::order::Key::new(row.0), row)).collect();
-    // The sort is stable, so a series that is listed twice keeps the entry with its samples.
-    all.sort_by(|a, b| a.0.cmp(&b.0));
-    all.dedup_by_key(|(_, (labels, ..))| *labels);
+/// The sort keys are freed before the first series is returned, so that the block's writer can use their memory.
+fn sorted(series: CopiedSeries) -> SortedSeries {
+    let mut keys = Vec::from_iter((0..series.len()).map(|at| (Key::of_pairs(series.pairs_at(at)), at)));
+    keys.sort_unstable();
+    let positions = Vec::from_iter(keys.iter().map(|(_, at)| *at));
+    drop(keys);
+    Box::new(positions.into_iter().map(move |at| series.series_at(at)))
+}
+
+fn encode_block(options: WriterOptions, all: SortedSeries, exemplars: Exemplars) -> Result<FinishedBlock, IngestError> {
+    let mut with_exemplars = Vec::from_iter(&exemplars);
+    with_exemplars.sort_by_cached_key(|(labels, _)| Key::new(labels));
+    let mut with_exemplars = with_exemplars.into_iter().peekable();
     let mut writer = BlockWriter::spooled(options, Scratch::default())?;
     let (mut samples, mut histograms) = (Columns::default(), SeriesHistograms::default());
-    for (_, (labels, hash, series)) in all {
-        let exemplars = exemplars.get(labels).map_or(&[][..], |(_, exemplars)| exemplars);
-        match series {
-            Some(series) => series.decode_either(&mut histograms.runs, &mut samples)?,
-            None => (samples, histograms) = Default::default(),
+    for series in all {
+        let labels = &series.labels;
+        while let Some(earlier) = with_exemplars.next_if(|(other, _)| order::compare(other, labels).is_lt()) {
+            push_exemplars_only(&mut writer, earlier)?;
         }
-        writer.push_histograms(SeriesInput { labels, hash, samples: &samples, exemplars }, &histograms)?;
+        let own = with_exemplars.next_if(|(other, _)| *other == labels);
+        let exemplars = own.map_or(&[][..], |(_, (_, exemplars))| exemplars);
+        series.decode_either(&mut histograms.runs, &mut samples)?;
+        writer.push_histograms(SeriesInput { labels, hash: series.hash, samples: &samples, exemplars }, &histograms)?;
     }
+    with_exemplars.try_for_each(|later| push_exemplars_only(&mut writer, later))?;
     Ok(writer.close()?)
+}
+
+fn push_exemplars_only(
+    writer: &mut BlockWriter,
+    (labels, (hash, exemplars)): (&Labels, &(u64, Vec<Exemplar>)),
+) -> block::Result<()> {
+    writer.push(SeriesInput { labels, hash: *hash, samples: &Columns::default(), exemplars })
 }

@@ -262,6 +262,14 @@ impl FloatEncoder {
         *self = Self { t: self.t, ..Self::default() };
         Some(chunk)
     }
+
+    /// Like [`FloatEncoder::finish`], but keeps the buffer for the next chunk.
+    pub fn finish_keeping_buffer(&mut self, starts: Option<&StartRuns>) -> Option<Chunk> {
+        let chunk = self.snapshot(starts)?;
+        self.buf.clear();
+        *self = Self { buf: std::mem::take(&mut self.buf), t: self.t, ..Self::default() };
+        Some(chunk)
+    }
 }
 
 /// Rounds `v * scale` to the nearest integer. An inexact result is harmless, because the encoder verifies each step.

@@ -8,6 +8,7 @@
 
 use std::cmp::Ordering;
 
+use metrolith_model::labels::LabelIter;
 use metrolith_model::{Labels, METRIC_NAME};
 
 /// Labels compared before all others, most significant first.
@@ -22,10 +23,10 @@ pub(super) fn bound_of(text: &str) -> f64 {
 }
 
 /// A precomputed sort key for a label set. When sorting many series, build one key per series.
-#[derive(Debug, Clone)]
-pub struct Key<'a> {
+#[derive(Clone)]
+pub struct Key<'a, P = LabelIter<'a>> {
     leading: [&'a str; LEADING.len()],
-    labels: &'a Labels,
+    pairs: P,
     le: &'a str,
     /// `le` as a number: -∞ if it is absent, +∞ if it is not numeric. The text breaks ties.
     bound: f64,
@@ -33,8 +34,15 @@ pub struct Key<'a> {
 
 impl<'a> Key<'a> {
     pub fn new(labels: &'a Labels) -> Self {
-        let mut key = Self { leading: [""; LEADING.len()], labels, le: "", bound: f64::NEG_INFINITY };
-        for (name, value) in labels.iter() {
+        Self::of_pairs(labels.iter())
+    }
+}
+
+impl<'a, P: Iterator<Item = (&'a str, &'a str)> + Clone> Key<'a, P> {
+    /// The key of names and values that are in order of name.
+    pub fn of_pairs(pairs: P) -> Self {
+        let mut key = Self { leading: [""; LEADING.len()], pairs: pairs.clone(), le: "", bound: f64::NEG_INFINITY };
+        for (name, value) in pairs {
             if let Some(at) = LEADING.iter().position(|l| *l == name) {
                 key.leading[at] = value;
             } else if name == BOUND_LABEL {
@@ -46,11 +54,11 @@ impl<'a> Key<'a> {
     }
 
     fn others(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
-        self.labels.iter().filter(|(name, _)| *name != BOUND_LABEL && !LEADING.contains(name))
+        self.pairs.clone().filter(|(name, _)| *name != BOUND_LABEL && !LEADING.contains(name))
     }
 }
 
-impl Ord for Key<'_> {
+impl<'a, P: Iterator<Item = (&'a str, &'a str)> + Clone> Ord for Key<'a, P> {
     fn cmp(&self, other: &Self) -> Ordering {
         self.leading
             .cmp(&other.leading)
@@ -60,19 +68,19 @@ impl Ord for Key<'_> {
     }
 }
 
-impl PartialOrd for Key<'_> {
+impl<'a, P: Iterator<Item = (&'a str, &'a str)> + Clone> PartialOrd for Key<'a, P> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Key<'_> {
+impl<'a, P: Iterator<Item = (&'a str, &'a str)> + Clone> PartialEq for Key<'a, P> {
     fn eq(&self, other: &Self) -> bool {
-        self.labels == other.labels
+        self.pairs.clone().eq(other.pairs.clone())
     }
 }
 
-impl Eq for Key<'_> {}
+impl<'a, P: Iterator<Item = (&'a str, &'a str)> + Clone> Eq for Key<'a, P> {}
 
 /// Compares two label sets in block order. To sort many, prepare a [`Key`] for each.
 pub fn compare(a: &Labels, b: &Labels) -> Ordering {

@@ -100,17 +100,17 @@ impl Head {
         if !self.history.is_appending {
             series.last_sample_minute = self.minute;
         }
+        let is_open = !series.floats.is_empty() && !series.is_closed;
         // `floats.last_t()` is the time of the series' newest sample, even if that sample is a histogram.
         if t <= series.floats.last_t() {
             // Fast path for a retried request, as long as no newer sample has arrived.
-            if t == series.floats.last_t() && !series.floats.is_empty() {
+            if t == series.floats.last_t() && is_open {
                 return Some(duplicate_verdict(&OooValue::Float(series.floats.last_v()), &OooValue::Float(v)));
             }
             self.defer_late(late, window, LateSample::new((slot, row), (t, start), OooValue::Float(v)));
             return None;
         }
-        let fits_open_chunk =
-            !series.floats.is_empty() && series.window == window && series.floats.bytes() < MAX_OPEN_BYTES;
+        let fits_open_chunk = is_open && series.window == window && series.floats.bytes() < MAX_OPEN_BYTES;
         if !fits_open_chunk {
             // Deferred samples came first, so they get the remaining windows before this sample may open one.
             if late.may_reach_window_limit(&self.windows) {
@@ -123,7 +123,7 @@ impl Head {
             if let Some(first_t) = series.floats.first_t() {
                 self.to_repack.entry(id.0).or_insert(first_t);
             }
-            start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
+            start_chunk(series, MemSeries::seal_for_next_float, &mut self.windows, &mut self.series_bytes, window);
         }
         // `extra` holds the rarely used parts of a series: start timestamps, histograms and out-of-order samples.
         if start != 0 || series.extra.is_some() {
@@ -172,7 +172,7 @@ impl Head {
             if !self.windows.admits(window) {
                 return Some(Verdict::TooManyWindows);
             }
-            start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
+            start_chunk(series, MemSeries::seal, &mut self.windows, &mut self.series_bytes, window);
         }
         push_start(series, &mut self.series_bytes, start);
         let before = series.heap_bytes();
@@ -215,9 +215,15 @@ impl Head {
 
 /// Seals the open chunk, opens `window` if necessary, and assigns the series' next chunk to that window.
 #[cold]
-fn start_chunk(series: &mut MemSeries, windows: &mut HeadWindows, bytes: &mut usize, window: i32) {
+fn start_chunk(
+    series: &mut MemSeries,
+    seal: fn(&mut MemSeries),
+    windows: &mut HeadWindows,
+    bytes: &mut usize,
+    window: i32,
+) {
     let before = series.heap_bytes();
-    series.seal();
+    seal(series);
     *bytes = *bytes + series.heap_bytes() - before;
     series.generation = windows.open(window);
     series.window = window;

@@ -12,6 +12,8 @@ const SLOTS_PER_PAGE: usize = 512;
 const IDS_PER_PAGE: usize = 1024;
 /// Also the maximum number of labels of a series, which must fit in one page.
 pub(super) const PAIRS_PER_PAGE: usize = 1 << 14;
+/// A walk over all series prefetches chunks so many slots ahead, and their lists twice as many.
+const PREFETCH_DISTANCE: u32 = 8;
 const NO_SLOT: u32 = u32::MAX;
 
 /// Stores series, indexed by slot.
@@ -66,6 +68,19 @@ impl Slab {
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (u32, &mut MemSeries)> {
         let slots = self.pages.iter_mut().flatten().enumerate();
         slots.filter_map(|(slot, series)| series.as_mut().map(|s| (slot as u32, s)))
+    }
+
+    /// Like [`Slab::iter_mut`], for work that reads the headers of sealed chunks. Their cache misses overlap.
+    pub(super) fn for_each_with_chunks(&mut self, mut visit: impl FnMut(u32, &mut MemSeries)) {
+        for slot in 0..(self.pages.len() * SLOTS_PER_PAGE) as u32 {
+            self.get(slot + 2 * PREFETCH_DISTANCE).inspect(|later| prefetch(later.sealed.as_slice()));
+            for sealed in self.get(slot + PREFETCH_DISTANCE).map_or(&[][..], |later| &later.sealed) {
+                sealed.chunk.prefetch_header();
+            }
+            if let Some(series) = self.get_mut(slot) {
+                visit(slot, series);
+            }
+        }
     }
 
     /// Whether the slab is large and more than three quarters of its slots have been freed.

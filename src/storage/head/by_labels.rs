@@ -162,15 +162,13 @@ impl SeriesLookup {
         self.table[position] = TableEntry { tag, record: record as u32 };
     }
 
-    pub(super) fn remove(&mut self, hash: u64, id: u32) {
-        if let Some(record) = self.find(self.tag(hash), |record| record.id == id) {
-            self.records[record].id = NONE;
+    /// Removes the series that no longer exist. Reading all records in order is faster than finding many by their hash.
+    /// Drops the records of removed series, if they are more than a quarter.
+    pub(super) fn retain(&mut self, exists: impl Fn(u32) -> bool) {
+        for record in self.records.iter_mut().filter(|record| record.id != NONE && !exists(record.id)) {
+            record.id = NONE;
             self.removed += 1;
         }
-    }
-
-    /// Drops the records of removed series, if they are more than a quarter.
-    pub(super) fn shrink(&mut self) {
         if 4 * self.removed > self.records.len() {
             self.rebuild();
             self.records.shrink_to_fit();
@@ -215,7 +213,7 @@ mod tests {
         assert_eq!(find(&table, 0), [Some(1), Some(2), None]);
         assert_eq!(find(&table, 1), [None; 3], "another tenant");
         assert_eq!(table.find_exact(42, |id| id == 2), Some(2));
-        table.remove(42, 1);
+        table.retain(|id| id != 1);
         assert_eq!(find(&table, 0), [None, Some(2), None]);
     }
 
@@ -229,8 +227,7 @@ mod tests {
             for step in 0..300 {
                 let series = (random(!step) % u64::from(count)) as u32;
                 if let Some(id) = ids.remove(&series) {
-                    table.remove(key(series).hash, id);
-                    table.shrink();
+                    table.retain(|other| other != id);
                 } else {
                     table.insert(0, &key(series), step);
                     ids.insert(series, step);

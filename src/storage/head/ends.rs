@@ -60,12 +60,19 @@ impl Head {
     /// Remembers the ends of a generation that has just been closed for the flush `sequence`. O(series).
     pub fn remember_ends(&mut self, sequence: u64, window_start: i64, generation: u32) {
         let range = TimeRange::new(window_start, window_start.saturating_add(WINDOW_MS - 1));
-        let series = self.slab.iter_mut().filter_map(|(_, series)| {
-            let chunks = series.sealed.iter().filter(|sealed| sealed.overlaps(range, generation));
-            Some((series.hash, chunks.map(|sealed| sealed.chunk.last_t()).max()?))
+        let mut ends = Vec::with_capacity(self.series);
+        self.slab.for_each_with_chunks(|_, series| {
+            let newest = series.floats.last_t();
+            let end = if series.is_closed && series.generation == generation && range.contains(newest) {
+                Some(newest)
+            } else {
+                let chunks = series.sealed.iter().filter(|sealed| sealed.overlaps(range, generation));
+                chunks.map(|sealed| sealed.chunk.last_t()).max()
+            };
+            ends.extend(end.map(|end| (series.hash, end)));
         });
         self.flush_ends.truncate(REMEMBERED_FLUSHES - 1);
-        self.flush_ends.insert(0, (sequence, Arc::new(SeriesEnds::new(range, series.collect()))));
+        self.flush_ends.insert(0, (sequence, Arc::new(SeriesEnds::new(range, ends))));
     }
 
     /// The ends of the series of all tenants in a recent flush.

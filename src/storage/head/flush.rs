@@ -4,6 +4,8 @@
 //!
 //! *Invariants:* only a delete changes the samples of a closed generation. Dropping a generation does not affect chunks
 //! that readers hold. A flush *retires* (removes from the head) every series that has nothing left to flush.
+//! Closing and dropping stop the shard's writes while they visit every series, so they copy and allocate nothing for
+//! a series of plain floats.
 //!
 //! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard::machine`).
 
@@ -13,76 +15,17 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 use super::core::Head;
-use super::exemplars::{ExemplarEntry, SeriesExemplars};
+use super::exemplars::ExemplarEntry;
+use super::index::Removal;
 use super::reader::{HeadReader, SERIES_WORK, SharedHead};
 use super::series::{HeadChunk, MemSeries};
 use super::window::window_of;
-use metrolith_model::chunk::{Chunk, ChunkCursor, Error};
-use metrolith_model::histogram::runs::HistogramRuns;
-use metrolith_model::{Columns, Labels, TenantId, TimeRange};
+use super::window_copy::{CopiedPairs, CopiedSeries, TenantWindow, WindowSnapshot};
+use metrolith_model::TimeRange;
+use metrolith_model::chunk::Chunk;
 
-/// The contents of one generation of a window. Owns its memory, so it can be read outside the lock.
-#[derive(Debug, Clone)]
-pub struct WindowSnapshot {
-    /// First timestamp of the window.
-    pub start: i64,
-    pub generation: u32,
-    /// Only tenants with data in this generation.
-    pub tenants: Vec<TenantWindow>,
-}
-
-/// One tenant's data in a [`WindowSnapshot`].
-#[derive(Debug, Clone)]
-pub struct TenantWindow {
-    pub tenant: TenantId,
-    /// Series with samples, in id order.
-    pub series: Vec<WindowSeries>,
-    /// Grouped by series, in id order. Includes exemplars of other windows that no other flush would write.
-    pub exemplars: Vec<SeriesExemplars>,
-}
-
-/// One series' samples of one generation.
-#[derive(Debug, Clone)]
-pub struct WindowSeries {
-    pub labels: Labels,
-    /// [`series_hash`](metrolith_model::labels::series_hash) of tenant and labels.
-    pub hash: u64,
-    pub(super) chunks: SmallVec<Chunk, 2>,
-}
-
-impl WindowSeries {
-    /// Clears `out` and fills it with all samples, merged and ascending.
-    pub fn decode(&self, out: &mut Columns) -> Result<(), Error> {
-        out.clear();
-        ChunkCursor::new(self.chunks.iter().cloned(), TimeRange::all()).read_into(out)
-    }
-
-    /// Clears both outputs. Fills `runs` if the series has only histograms that came in order, and otherwise `others`.
-    pub fn decode_either(&self, runs: &mut HistogramRuns, others: &mut Columns) -> Result<(), Error> {
-        runs.clear();
-        others.clear();
-        let mut cursor = ChunkCursor::new(self.chunks.iter().cloned(), TimeRange::all());
-        if cursor.has_runs() { cursor.read_runs(runs) } else { cursor.read_into(others) }
-    }
-
-    /// Divides the samples among periods of whole windows. Each part comes with the number of its period, and its times.
-    pub fn by_period(mut self, period_ms: i64) -> Vec<(i64, TimeRange, Self)> {
-        let period = |chunk: &Chunk| chunk.first_t().div_euclid(period_ms);
-        self.chunks.sort_by_key(Chunk::first_t);
-        Vec::from_iter(self.chunks.chunk_by(|a, b| period(a) == period(b)).map(|chunks| {
-            let range = TimeRange::new(chunks[0].first_t(), chunks.iter().map(Chunk::last_t).fold(i64::MIN, i64::max));
-            (period(&chunks[0]), range, Self { labels: self.labels.clone(), hash: self.hash, chunks: chunks.into() })
-        }))
-    }
-
-    pub fn samples(&self) -> usize {
-        self.chunks.iter().map(Chunk::len).sum()
-    }
-
-    pub fn bytes(&self) -> usize {
-        self.chunks.iter().map(Chunk::heap_bytes).sum()
-    }
-}
+/// A series usually loses one or two chunks to a flush.
+const SPARE_CHUNKS: usize = 2;
 
 /// Window numbers with their generations, sorted.
 struct Generations(Vec<(i32, u32)>);
@@ -118,6 +61,15 @@ impl MemSeries {
             }
         }
         out
+    }
+
+    /// Drops the chunks of some closed generations. A short list of chunks keeps its room for the next ones.
+    fn drop_generations(&mut self, generations: &Generations) {
+        self.sealed.retain(|sealed| !generations.has_chunk(sealed));
+        self.sealed.shrink_to(self.sealed.len() + SPARE_CHUNKS);
+        if self.is_closed && generations.has(self.window, self.generation) {
+            self.drop_closed_chunk();
+        }
     }
 
     /// Seals the open chunk and the out-of-order buffers of some generations.
@@ -163,6 +115,11 @@ impl Head {
         let closed = Vec::from_iter(starts.iter().filter_map(close));
         let generations = Generations::of(&closed);
         for (_, series) in self.slab.iter_mut().take_while(|_| !closed.is_empty()) {
+            // Start timestamps are sealed at once, because verdicts depend on those of the open chunk (`senders`).
+            if series.extra.is_none() {
+                series.is_closed |= !series.floats.is_empty() && generations.has(series.window, series.generation);
+                continue;
+            }
             let before = series.heap_bytes();
             series.seal_generations(&generations);
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
@@ -189,14 +146,15 @@ impl Head {
         let ids = Vec::from_iter(head.tenants.iter().map(|tenant| tenant.index.all.clone()));
         out.tenants.extend(head.tenants.iter().map(|tenant| TenantWindow {
             tenant: tenant.id.clone(),
-            series: Vec::new(),
+            series: CopiedSeries::default(),
             exemplars: head.exemplars_where(tenant, TimeRange::all(), |e| head.is_flushed_with(e, generations)),
         }));
         for (part, ids) in out.tenants.iter_mut().zip(&ids) {
+            let mut known = CopiedPairs::default();
             let Ok(()) = HeadReader::new(shared, &part.tenant).for_each_series(ids, |head, _, series| {
                 let chunks = series.chunks_of(generations);
                 if !chunks.is_empty() {
-                    part.series.push(WindowSeries { labels: head.labels_of(series), hash: series.hash, chunks });
+                    part.series.copy(head, series, chunks, &mut known);
                 }
                 Ok::<_, !>(SERIES_WORK)
             });
@@ -214,7 +172,7 @@ impl Head {
         }
         // Unless they are carried, the exemplars of a retired series are dropped, and cannot wait for a later flush.
         let is_retired = |series: &MemSeries| {
-            !series.is_open()
+            (!series.is_open() || series.is_closed && flushed.has(series.window, series.generation))
                 && series.extra.as_ref().is_none_or(|extra| extra.ooo.is_empty())
                 && series.sealed.iter().all(|c| flushed.has_chunk(c))
         };
@@ -237,15 +195,14 @@ impl Head {
             return false;
         }
         let mut empty_slots = Vec::new();
-        for (slot, series) in self.slab.iter_mut() {
+        self.slab.for_each_with_chunks(|slot, series| {
             let before = series.heap_bytes();
-            series.sealed.retain(|c| !generations.has_chunk(c));
-            series.sealed.shrink_to_fit();
+            series.drop_generations(&generations);
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
             if series.is_empty() {
                 empty_slots.push(slot);
             }
-        }
+        });
         self.history.series = self.history.series.saturating_sub(empty_slots.len() as u64);
         self.retire(&empty_slots);
         true
@@ -254,14 +211,15 @@ impl Head {
     /// Removes the series at these positions of the slab from the head and its indexes, unless they have carried
     /// exemplars.
     pub(super) fn retire(&mut self, slots: &[u32]) {
-        let mut with_exemplars = RoaringBitmap::new();
-        if !slots.is_empty() {
-            with_exemplars.extend(self.carried_exemplars().filter_map(|entry| self.ids.get(entry.series)));
-            // Readers release the lock between pieces of work. A new token tells them that the ids and positions of
-            // label pairs may have changed meanwhile.
-            self.layout_token = Arc::default();
+        if slots.is_empty() {
+            return;
         }
-        let mut per_tenant = vec![(RoaringBitmap::new(), RoaringBitmap::new()); self.tenants.len()];
+        let with_exemplars: RoaringBitmap =
+            self.carried_exemplars().filter_map(|entry| self.ids.get(entry.series)).collect();
+        // Readers release the lock between pieces of work. A new token tells them that the ids and positions of
+        // label pairs may have changed meanwhile.
+        self.layout_token = Arc::default();
+        let mut per_tenant = vec![Removal::default(); self.tenants.len()];
         for slot in slots.iter().filter(|slot| !with_exemplars.contains(**slot)) {
             let Some(series) = self.slab.remove(*slot) else { continue };
             self.keep_queued_labels(&series);
@@ -274,15 +232,14 @@ impl Head {
             );
             self.ids.remove(series.id);
             self.to_repack.remove(&series.id);
-            self.by_labels.remove(series.hash, series.id);
-            let (ids, pairs) = &mut per_tenant[series.tenant as usize];
-            ids.insert(series.id);
-            pairs.extend(self.labels.get(series.labels_at, series.label_count).iter().copied());
+            let list = self.labels.get(series.labels_at, series.label_count);
+            per_tenant[series.tenant as usize].add(&self.tenants[series.tenant as usize].index, series.id, list);
             self.labels.release(series.label_count);
             self.series -= 1;
         }
-        for (tenant, (ids, pairs)) in self.tenants.iter_mut().zip(&per_tenant).filter(|(_, (ids, _))| !ids.is_empty()) {
-            tenant.index.remove_series(ids, pairs);
+        self.by_labels.retain(|id| self.ids.get(id).is_some());
+        for (tenant, removal) in self.tenants.iter_mut().zip(per_tenant).filter(|(_, removal)| !removal.is_empty()) {
+            let ids = tenant.index.remove_series(removal);
             tenant.exemplars.retain(|entry| !ids.contains(entry.series));
             tenant.activity.finish_retiring();
         }

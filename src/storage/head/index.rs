@@ -63,6 +63,28 @@ pub(super) struct InvertedIndex {
     bytes: usize,
 }
 
+/// Series that leave an index together.
+#[derive(Clone, Default)]
+pub(super) struct Removal {
+    ids: Vec<u32>,
+    /// By pair id, how many of them have the pair.
+    series_of_pairs: Vec<u32>,
+}
+
+impl Removal {
+    pub(super) fn add(&mut self, index: &InvertedIndex, id: u32, list: &[u32]) {
+        if self.ids.is_empty() {
+            self.series_of_pairs = vec![0; index.pair_ids()];
+        }
+        self.ids.push(id);
+        list.iter().for_each(|pair| self.series_of_pairs[*pair as usize] += 1);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.ids.is_empty()
+    }
+}
+
 fn pair_hash(name: u32, value: &str) -> u64 {
     xxh3_64_with_seed(value.as_bytes(), u64::from(name))
 }
@@ -219,20 +241,47 @@ impl InvertedIndex {
         id
     }
 
-    /// Removes series from all postings. `pairs` must contain the ids of all their label pairs.
-    pub(super) fn remove_series(&mut self, removed: &RoaringBitmap, pairs: &RoaringBitmap) {
-        self.bytes -= 2 * self.all.intersection_len(removed) as usize;
-        self.all -= removed;
+    /// Removes series from all postings, and returns their ids.
+    pub(super) fn remove_series(&mut self, Removal { mut ids, series_of_pairs }: Removal) -> RoaringBitmap {
+        ids.sort_unstable();
+        let removed = RoaringBitmap::from_iter(ids);
+        self.bytes -= 2 * self.all.intersection_len(&removed) as usize;
+        self.all -= &removed;
         for name in &mut self.names {
-            name.series.remove_all(removed);
+            name.series.remove_all(&removed);
         }
-        for id in pairs {
-            let pair = &mut self.pairs[id as usize];
-            self.bytes -= pair.postings.remove_all(removed);
-            if pair.postings.is_empty() {
+        for (id, series) in (0..).zip(series_of_pairs).filter(|(_, series)| *series > 0) {
+            let postings = &mut self.pairs[id as usize].postings;
+            // Most pairs leave with all their series, as those of a pod do, and need no operation on sets.
+            if postings.len() == u64::from(series) {
+                self.bytes -= std::mem::take(postings).estimated_bytes();
                 self.remove_pair(id);
+            } else {
+                self.bytes -= postings.remove_all(&removed);
             }
         }
+        removed
+    }
+
+    /// Releases the memory of unused pairs and names. Returns the new id of each pair by its former one.
+    pub(super) fn compact(&mut self) -> Vec<u32> {
+        let old = std::mem::take(self);
+        let mut new_ids = vec![0; old.pairs.len()];
+        // Clones have no spare capacity.
+        self.all = old.all.clone();
+        self.bytes += 2 * self.all.len() as usize;
+        for name in old.names.iter().filter(|name| !name.pairs.is_empty()) {
+            let name_id = self.add_name(&name.text);
+            self.names[name_id as usize].series = name.series.clone();
+            for old_id in &name.pairs {
+                let pair = old.pair(*old_id);
+                let id = self.intern(&name.text, &pair.value);
+                self.pairs[id as usize].postings = pair.postings.clone();
+                self.bytes += pair.postings.estimated_bytes();
+                new_ids[*old_id as usize] = id;
+            }
+        }
+        new_ids
     }
 
     fn remove_pair(&mut self, id: u32) {

@@ -11,7 +11,7 @@
 //! 1. `append` and `late` store the samples of committed entries. `repack` joins sealed chunks into smaller ones.
 //!    `totals` turns delta points into such samples.
 //! 2. `matching`, `select`, `selected` and `part` serve queries.
-//! 3. `flush` closes a window, exports it and drops it. `delete` removes samples on request, to the `trash`.
+//! 3. `flush` closes a window, copies it (`window_copy`) and drops it. `delete` removes samples on request, to the `trash`.
 //! 4. `snapshot` and `restore` save and load the head.
 //!
 //! *Invariants:*
@@ -19,7 +19,7 @@
 //!   on replicas that apply the same log. Only activity counts, the memory layout, and the boundaries and sizes of
 //!   sealed chunks may differ.
 //! - Series ids ascend and are never reused.
-//! - A chunk belongs to one generation of one window. No open chunk belongs to a closed generation.
+//! - A chunk belongs to one generation of one window. The chunks of a closed generation take no samples.
 //!
 //! *Not here:* the log and the order of calls (`ingest::shard::machine`), writing blocks (`block`,
 //! `ingest::flush::flusher`), locking. The shard wraps the head in a `RwLock`; `reader` yields to writers between short
@@ -70,6 +70,7 @@ mod totals;
 mod trash;
 mod watermark;
 mod window;
+mod window_copy;
 
 pub use append::Verdict;
 pub use by_labels::SeriesKey;
@@ -77,7 +78,6 @@ pub use capture::Capture;
 pub use core::{Head, HeadOptions, HeadUsage, TenantIdx, TenantStats};
 pub use ends::SeriesEnds;
 pub use exemplars::SeriesExemplars;
-pub use flush::{TenantWindow, WindowSeries, WindowSnapshot};
 pub use late::LateSamples;
 pub use matching::HeadMatches;
 pub use metadata::StoredRow;
@@ -95,6 +95,7 @@ pub use snapshot::HeadSnapshot;
 pub use totals::{DecodedTotals, DeltaSection, EncodedTotal, MAX_DELTA_AGE_MS};
 pub use trash::{BagId, BagReader};
 pub use window::{WindowInfo, WindowState};
+pub use window_copy::{CopiedSeries, TenantWindow, WindowSeries, WindowSnapshot};
 
 #[cfg(test)]
 mod tests;

@@ -79,6 +79,14 @@ impl Postings {
         }
     }
 
+    /// Heap bytes, estimated as in [`Postings::push`].
+    pub(super) fn estimated_bytes(&self) -> usize {
+        match self {
+            Self::Inline { .. } => 0,
+            Self::Bitmap(bitmap) => BITMAP_BYTES + 2 * bitmap.len() as usize,
+        }
+    }
+
     /// Heap bytes. Unlike the estimate of [`Postings::push`], this allows for dense sets.
     pub(super) fn bitmap_bytes(&self) -> usize {
         match self {
@@ -92,10 +100,6 @@ impl Postings {
             Self::Inline { len, .. } => u64::from(*len),
             Self::Bitmap(bitmap) => bitmap.len(),
         }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.len() == 0
     }
 
     fn inline(&self) -> &[u32] {

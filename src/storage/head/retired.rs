@@ -89,8 +89,8 @@ impl RetiredSeries {
 
     pub(super) fn sort(&mut self) {
         for minute in &mut self.minutes {
-            // The stable sort is fast on mostly sorted input.
-            minute.hashes.sort();
+            // The stable sort is fast on mostly sorted input, and numbers compare faster than arrays.
+            minute.hashes.sort_by_key(|&[a, b, c, d, e]| u64::from_be_bytes([a, b, c, d, e, 0, 0, 0]));
             minute.hashes.shrink_to_fit();
             minute.shared_keys.sort();
             minute.shared_keys.dedup();

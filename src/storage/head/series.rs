@@ -1,10 +1,12 @@
 //! One series: its open chunk, its sealed chunks and its optional state.
 //!
 //! *Invariants:* the open chunk is in either the float encoder or the histogram encoder, never in both. The float
-//! encoder tracks the newest in-order timestamp for both.
+//! encoder tracks the newest in-order timestamp for both. An open chunk whose generation is closed has only floats
+//! without start timestamps, and behaves like a sealed one.
 //!
 //! *Not here:* labels as text (`index`), deciding whether to accept a sample (`append`).
 
+use super::append::MAX_OPEN_BYTES;
 use super::ooo::OooBuffer;
 use metrolith_model::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
 use metrolith_model::{SeriesHashes, ShardKey, TimeRange};
@@ -73,6 +75,8 @@ pub(super) struct MemSeries {
     pub(super) window: i32,
     /// Generation of the open in-order chunk.
     pub(super) generation: u32,
+    /// Whether that generation is closed. The next sample seals the chunk, so that a close need not copy them all.
+    pub(super) is_closed: bool,
 }
 
 // Every write touches its series, which should not take a third cache line.
@@ -99,6 +103,7 @@ impl MemSeries {
             last_sample_minute: 0,
             window: 0,
             generation: 0,
+            is_closed: false,
         }
     }
 
@@ -144,8 +149,22 @@ impl MemSeries {
 
     /// Finishes the open in-order chunk, if there is one.
     pub(super) fn seal(&mut self) {
+        self.seal_with(FloatEncoder::finish);
+    }
+
+    /// Like [`MemSeries::seal`], before a float is appended. A series that fills its chunks keeps its buffer: growing
+    /// it again would cost copies, and scatter it over the allocator's pages of every smaller size.
+    pub(super) fn seal_for_next_float(&mut self) {
+        match self.floats.heap_bytes() >= MAX_OPEN_BYTES && !self.is_closed {
+            true => self.seal_with(FloatEncoder::finish_keeping_buffer),
+            false => self.seal(),
+        }
+    }
+
+    fn seal_with(&mut self, finish_floats: fn(&mut FloatEncoder, Option<&StartRuns>) -> Option<Chunk>) {
+        self.is_closed = false;
         let starts = self.extra.as_ref().map(|e| &e.starts);
-        let chunk = match self.floats.finish(starts) {
+        let chunk = match finish_floats(&mut self.floats, starts) {
             Some(chunk) => Some(chunk),
             None => self.extra.as_mut().and_then(|e| e.histograms.take()?.finish(Some(&e.starts))),
         };
@@ -156,6 +175,14 @@ impl MemSeries {
             self.push_sealed(chunk, self.generation);
         }
         self.drop_unused_extra();
+    }
+
+    /// Drops the open chunk, which must be closed.
+    pub(super) fn drop_closed_chunk(&mut self) {
+        let last_t = self.floats.last_t();
+        self.floats = FloatEncoder::default();
+        self.floats.set_last_t(last_t);
+        self.is_closed = false;
     }
 
     pub(super) fn push_sealed(&mut self, chunk: Chunk, generation: u32) {

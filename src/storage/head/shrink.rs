@@ -14,7 +14,6 @@ use super::core::Head;
 impl Head {
     /// Rebuilds the slab, label arena and indexes if they are mostly empty. The cost grows with the remaining series.
     pub(super) fn shrink(&mut self) {
-        self.by_labels.shrink();
         if self.slab.is_sparse() {
             self.compact_slab();
         }
@@ -32,26 +31,18 @@ impl Head {
         }
     }
 
-    /// Copies the label lists of all series into a new arena, and rebuilds the index of each tenant marked in `sparse`.
+    /// Copies the label lists of all series into a new arena, and compacts the index of each tenant marked in `sparse`.
     fn rebuild_labels(&mut self, sparse: &[bool]) {
-        let old = std::mem::take(&mut self.labels);
-        let (mut new_arena, mut canonical, mut list) = (LabelArena::default(), String::new(), Vec::new());
-        for (tenant, sparse) in self.tenants.iter_mut().zip(sparse) {
-            let old_index = sparse.then(|| std::mem::take(&mut tenant.index));
-            let all = old_index.as_ref().map_or_else(|| tenant.index.all.clone(), |index| index.all.clone());
-            for id in all {
-                let Some(series) = self.ids.get(id).and_then(|slot| self.slab.get_mut(slot)) else { continue };
-                let labels = old.get(series.labels_at, series.label_count);
-                series.labels_at = match &old_index {
-                    None => new_arena.push(labels),
-                    Some(old_index) => {
-                        canonical.clear();
-                        old_index.write_canonical(labels, &mut canonical);
-                        tenant.index.add_series(id, &canonical, &mut list);
-                        new_arena.push(&list)
-                    }
-                };
+        let tenants = self.tenants.iter_mut().zip(sparse);
+        let new_ids = Vec::from_iter(tenants.map(|(tenant, sparse)| sparse.then(|| tenant.index.compact())));
+        let (mut new_arena, mut list) = (LabelArena::default(), Vec::new());
+        for (_, series) in self.slab.iter_mut() {
+            list.clear();
+            list.extend_from_slice(self.labels.get(series.labels_at, series.label_count));
+            if let Some(new_ids) = &new_ids[series.tenant as usize] {
+                list.iter_mut().for_each(|id| *id = new_ids[*id as usize]);
             }
+            series.labels_at = new_arena.push(&list);
         }
         self.labels = new_arena;
     }

@@ -251,13 +251,16 @@ pub(super) fn push_identity(
 }
 
 pub(super) fn push_samples(section: &mut SnapshotSection, series: &MemSeries) {
-    let out = &mut section.inline_bytes;
-    push_varint(out, series.sealed.len() as u64);
-    for sealed in &series.sealed {
-        push_varint(&mut section.inline_bytes, u64::from(sealed.generation));
-        section.splice(&sealed.chunk);
+    // In a snapshot, no open chunk belongs to a closed generation.
+    let mut open = series.open_chunk();
+    let closed = open.take_if(|_| series.is_closed);
+    push_varint(&mut section.inline_bytes, series.sealed.len() as u64 + u64::from(closed.is_some()));
+    let sealed = series.sealed.iter().map(|sealed| (sealed.generation, &sealed.chunk));
+    for (generation, chunk) in sealed.chain(closed.iter().map(|chunk| (series.generation, chunk))) {
+        push_varint(&mut section.inline_bytes, u64::from(generation));
+        section.splice(chunk);
     }
-    match series.open_chunk() {
+    match open {
         None => section.inline_bytes.push(0),
         Some(chunk) => {
             section.inline_bytes.push(1);

@@ -1,5 +1,7 @@
 //! Tests the head against a simple map model, plus individual edge cases.
 
+mod capacity;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -257,7 +259,7 @@ proptest! {
                 Op::Flush { nth } => {
                     if let Some((start, generation)) = model.closed.get(nth).copied() {
                         let snapshot = head.window_snapshot(start, generation);
-                        let series: Vec<_> = snapshot.tenants.iter().flat_map(|t| &t.series).collect();
+                        let series: Vec<_> = snapshot.tenants.iter().flat_map(|t| (0..t.series.len()).map(|at| t.series.series_at(at))).collect();
                         let mut count = 0;
                         for n in 0..4 {
                             let want = model.samples_of(n, Some((start, generation)));

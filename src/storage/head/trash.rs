@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 
 use super::exemplars::SeriesExemplars;
-use super::flush::{TenantWindow, WindowSeries};
+use super::window_copy::{CopiedSeries, TenantWindow, WindowSeries};
 use metrolith_model::chunk::Chunk;
 use metrolith_model::codec::{ByteReader, Malformed, put_bytes, put_f64, put_str, put_varint, put_zigzag};
 use metrolith_model::labels::series_hash;
@@ -129,7 +129,8 @@ impl BagReader {
     pub fn into_windows(self, tenant: &TenantId) -> Vec<(i64, TenantWindow)> {
         let mut windows = Vec::new();
         for (start, contents) in self.0 {
-            let mut window = TenantWindow { tenant: tenant.clone(), series: Vec::new(), exemplars: Vec::new() };
+            let mut window =
+                TenantWindow { tenant: tenant.clone(), series: CopiedSeries::default(), exemplars: Vec::new() };
             for (labels, (chunks, mut exemplars)) in contents {
                 let hash = series_hash(tenant.as_str(), labels.canonical());
                 if !exemplars.is_empty() {
@@ -184,7 +185,7 @@ mod tests {
         }
         let contents = reader.into_windows(&tenant).into_iter().map(|(_, window)| {
             let mut samples = Columns::default();
-            window.series[0].decode(&mut samples).unwrap();
+            window.series.series_at(0).decode(&mut samples).unwrap();
             let exemplars = window.exemplars.iter().flat_map(|series| &series.exemplars).map(|exemplar| exemplar.t);
             (window.series.len(), samples.timestamps, Vec::from_iter(exemplars))
         });
