@@ -5,7 +5,6 @@
 //!
 //! *Not here:* samples (`storage::select`), removing duplicates (`lookup_results`).
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use futures::FutureExt;
@@ -22,6 +21,7 @@ use crate::storage::federated::Branch;
 use crate::storage::rollups::TableBlocks;
 use metrolith_catalog::store::catalog::TableSnapshot;
 use metrolith_model::METRIC_NAME;
+use metrolith_model::cold::ColdSort;
 use metrolith_model::error::Error;
 use metrolith_model::hours::whole_hours;
 use metrolith_model::time::DAY_MS;
@@ -29,45 +29,62 @@ use metrolith_model::{
     Exemplar, Labels, Matcher, MetadataRow, ORIGINAL_TENANT_LABEL, TENANT_LABEL, TenantId, TimeRange,
 };
 use metrolith_storage::block::Error::Refused;
-use metrolith_storage::block::{self, OpenBlock, SeriesRow};
+use metrolith_storage::block::{self, OpenBlock, TextLookup};
 use metrolith_storage::head::{HeadPartKind, HeadReader, Reduction};
 
 const SERVERS_IN_FLIGHT: usize = 32;
 
-/// One selector of a look-up.
-#[derive(Clone, Copy)]
-struct BlockSearch<'a> {
-    kind: HeadPartKind<'a>,
-    matchers: &'a [Matcher],
-    range: TimeRange,
-    budget: &'a QueryBudget,
-}
-
-type AddItem<'a, T> = &'a (dyn Fn(T) -> block::Result<()> + Sync);
-
-/// Takes what a head finds for one branch.
-struct HeadItems<'a, 'b, T> {
-    found: RefCell<&'a mut LookupResults<'b, T>>,
+/// The search of one branch of a look-up.
+struct BranchSearch<'a, 'b, T> {
     branch: &'a Branch,
-    present: Present<T>,
-}
-
-impl<T: LookupItem> HeadItems<'_, '_, T> {
-    fn add(&self, item: T) -> Result<(), Error> {
-        self.found.borrow_mut().extend([(self.present)(self.branch, item)])
-    }
+    kind: HeadPartKind<'a>,
+    range: TimeRange,
+    limit: usize,
+    budget: &'a QueryBudget,
+    found: &'a Mutex<LookupResults<'b, T>>,
+    /// `None` if the results are the stored items themselves.
+    present: Option<Present<T>>,
 }
 
 /// Turns what a branch has stored into a result.
 type Present<T> = fn(&Branch, T) -> T;
 
-/// An item that blocks and other servers can list.
-trait FromBlock: LookupItem + Send + Sync + 'static {
-    fn search<'a>(
-        block: OpenBlock,
-        search: BlockSearch<'a>,
-        add: AddItem<'a, Self>,
-    ) -> BoxFuture<'a, block::Result<()>>;
+impl<T: LookupItem> BranchSearch<'_, '_, T> {
+    fn add(&self, stored: T) -> Result<(), Error> {
+        let item = match self.present {
+            Some(present) => present(self.branch, stored),
+            None => stored,
+        };
+        self.found.lock().extend([item])
+    }
+}
+
+impl BranchSearch<'_, '_, Labels> {
+    /// No greater stored label set can be among the results. Added labels can change the order.
+    fn last(&self) -> Option<Labels> {
+        self.found.lock().last().filter(|_| self.present.is_none()).cloned()
+    }
+}
+
+impl BranchSearch<'_, '_, String> {
+    fn is_known(&self, stored: &str) -> bool {
+        match self.present {
+            Some(present) => self.found.lock().contains(&present(self.branch, stored.to_owned())),
+            None => self.found.lock().contains(stored),
+        }
+    }
+}
+
+/// An item that heads, blocks and other servers can list.
+trait Listed: LookupItem + Send + Sync + 'static {
+    /// The `matchers` of another node's head replace those of the branch.
+    fn search_head(
+        head: &mut HeadReader<'_>,
+        matchers: &[Matcher],
+        search: &BranchSearch<'_, '_, Self>,
+    ) -> Result<(), Error>;
+
+    fn search_block<'a>(block: OpenBlock, search: &'a BranchSearch<'_, '_, Self>) -> BoxFuture<'a, block::Result<()>>;
 
     /// Finds at least `limit` items on another server.
     fn ask<'a>(
@@ -77,14 +94,19 @@ trait FromBlock: LookupItem + Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<Vec<Self>, Error>>;
 }
 
-impl FromBlock for Labels {
-    fn search<'a>(
-        block: OpenBlock,
-        search: BlockSearch<'a>,
-        add: AddItem<'a, Self>,
-    ) -> BoxFuture<'a, block::Result<()>> {
-        let mut add = move |series: SeriesRow| add(series.labels);
-        async move { block.for_each_series(search.matchers, search.range, &mut add).await }.boxed()
+impl Listed for Labels {
+    fn search_head(
+        head: &mut HeadReader<'_>,
+        matchers: &[Matcher],
+        search: &BranchSearch<'_, '_, Self>,
+    ) -> Result<(), Error> {
+        head.series_up_to((matchers, search.range), &|| search.last(), &mut |labels, _| search.add(labels))
+    }
+
+    fn search_block<'a>(block: OpenBlock, search: &'a BranchSearch<'_, '_, Self>) -> BoxFuture<'a, block::Result<()>> {
+        let (last, add) = (|| search.last(), |labels| search.add(labels).map_err(Refused));
+        let selection = (&search.branch.matchers[..], search.range);
+        async move { block.series_up_to(selection, (search.limit, &last), &add).await }.boxed()
     }
 
     fn ask<'a>(search: RemoteSearch<'a>, _: HeadPartKind<'a>, limit: usize) -> BoxFuture<'a, Result<Vec<Self>, Error>> {
@@ -92,32 +114,40 @@ impl FromBlock for Labels {
     }
 }
 
-impl<'a> BlockSearch<'a> {
-    /// The label whose values are wanted.
-    fn label(&self) -> Option<&'a str> {
-        if let HeadPartKind::Values(name) = self.kind { Some(name) } else { None }
+impl Listed for String {
+    fn search_head(
+        head: &mut HeadReader<'_>,
+        matchers: &[Matcher],
+        search: &BranchSearch<'_, '_, Self>,
+    ) -> Result<(), Error> {
+        let is_known = |text: &str| search.is_known(text);
+        let mut add = |text: &str, _| search.add(text.to_owned());
+        head.label_texts(label_of(search.kind), (matchers, search.range), &is_known, &mut add)
     }
 
-    /// A check that charges memory until it is dropped.
-    fn admission(&self) -> impl Fn(usize) -> block::Result<()> + Send + Sync + use<'a> {
-        let charge = Mutex::new(ChargeGuard::new(self.budget));
-        move |bytes: usize| charge.lock().charge(bytes as u64).map_err(Refused)
-    }
-}
-
-impl FromBlock for String {
-    fn search<'a>(
-        block: OpenBlock,
-        search: BlockSearch<'a>,
-        add: AddItem<'a, Self>,
-    ) -> BoxFuture<'a, block::Result<()>> {
-        let (admit, add) = (search.admission(), move |text: &str| add(text.to_owned()));
-        async move { block.label_texts(search.label(), (search.matchers, search.range), &admit, &add).await }.boxed()
+    fn search_block<'a>(block: OpenBlock, search: &'a BranchSearch<'_, '_, Self>) -> BoxFuture<'a, block::Result<()>> {
+        async move {
+            let charge = Mutex::new(ChargeGuard::new(search.budget));
+            let admit = |bytes: usize| charge.lock().charge(bytes as u64).map_err(Refused);
+            let lookup = TextLookup {
+                label: label_of(search.kind),
+                matchers: &search.branch.matchers,
+                range: search.range,
+                is_known: &|text| search.is_known(text),
+            };
+            block.label_texts(lookup, &admit, &|text| search.add(text.to_owned()).map_err(Refused)).await
+        }
+        .boxed()
     }
 
     fn ask<'a>(search: RemoteSearch<'a>, kind: HeadPartKind<'a>, _: usize) -> BoxFuture<'a, Result<Vec<Self>, Error>> {
-        search.texts(if let HeadPartKind::Values(name) = kind { Some(name) } else { None }).boxed()
+        search.texts(label_of(kind)).boxed()
     }
+}
+
+/// The label whose values are wanted.
+fn label_of(kind: HeadPartKind<'_>) -> Option<&str> {
+    if let HeadPartKind::Values(name) = kind { Some(name) } else { None }
 }
 
 impl Querier {
@@ -178,10 +208,9 @@ impl Querier {
         (range, limit): (TimeRange, usize),
         budget: &QueryBudget,
     ) -> Result<Vec<Labels>, Error> {
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], items: &HeadItems<'_, '_, Labels>| {
-            head.series_labels(matchers, range, |labels| items.add(labels))
-        };
-        self.look_up(tenant, selectors, (range, HeadPartKind::Labels, limit), budget, from_head, Branch::labelled).await
+        let is_relabelled = tenant.is_union() || self.config.is_remote(tenant);
+        let present = is_relabelled.then_some::<Present<Labels>>(Branch::labelled);
+        self.look_up(tenant, selectors, (range, HeadPartKind::Labels, limit), budget, present).await
     }
 
     /// Label names of the matching series, or of all series if there are no selectors.
@@ -208,17 +237,9 @@ impl Querier {
         budget: &QueryBudget,
         present: Present<String>,
     ) -> Result<BTreeSet<String>, Error> {
-        let is_union = tenant.is_union();
         let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], items: &HeadItems<'_, '_, String>| {
-            // The results of a union are not the stored names.
-            let is_known = |name: &str| !is_union && items.found.borrow().contains(name);
-            head.further_label_names(matchers, range, &is_known).into_iter().try_for_each(|name| {
-                head.pause();
-                items.add(name)
-            })
-        };
-        self.look_up(tenant, selectors, (range, HeadPartKind::Names, usize::MAX), budget, from_head, present).await
+        let wanted = (range, HeadPartKind::Names, usize::MAX);
+        self.look_up(tenant, selectors, wanted, budget, tenant.is_union().then_some(present)).await
     }
 
     /// Values of one label among the matching series.
@@ -251,27 +272,21 @@ impl Querier {
         budget: &QueryBudget,
     ) -> Result<BTreeSet<String>, Error> {
         let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], items: &HeadItems<'_, '_, String>| {
-            let is_known = |value: &str| items.found.borrow().contains(value);
-            head.further_label_values(name, matchers, range, &is_known, |value| items.add(value.to_owned()))
-        };
-        let wanted = (range, HeadPartKind::Values(name), usize::MAX);
-        self.look_up(tenant, selectors, wanted, budget, from_head, |_, value| value).await
+        self.look_up(tenant, selectors, (range, HeadPartKind::Values(name), usize::MAX), budget, None).await
     }
 
     /// Returns the first `limit` results of all selectors in heads and blocks. Without selectors, every series matches.
-    async fn look_up<T: FromBlock, C: FromIterator<T>>(
+    async fn look_up<T: Listed, C: FromIterator<T>>(
         &self,
         tenant: &TenantId,
         selectors: &[Vec<Matcher>],
         (range, kind, limit): (TimeRange, HeadPartKind<'_>, usize),
         budget: &QueryBudget,
-        from_head: impl Fn(&mut HeadReader<'_>, &[Matcher], &HeadItems<'_, '_, T>) -> Result<(), Error>,
-        present: Present<T>,
+        present: Option<Present<T>>,
     ) -> Result<C, Error> {
         let local = self.barrier().await;
-        // The label that a union adds can change the order.
-        let reduction = (kind == HeadPartKind::Labels && !tenant.is_union()).then_some(Reduction::First(limit));
+        // Added labels can change the order.
+        let reduction = (kind == HeadPartKind::Labels && present.is_none()).then_some(Reduction::First(limit));
         let found = Mutex::new(LookupResults::new(limit, budget));
         let (remote, mut stored): (Vec<_>, Vec<_>) = branches(tenant, distinct_selectors(selectors, budget), budget)
             .partition(|branch| self.config.is_remote(&branch.tenant));
@@ -280,22 +295,20 @@ impl Querier {
             let asks =
                 Vec::from_iter(some.iter().map(|branch| T::ask(self.search_of(branch, range, budget), kind, limit)));
             for (branch, items) in some.iter().zip(try_join_all(asks).await?) {
-                found.lock().extend(items.into_iter().map(|item| present(branch, item)))?;
+                let search = BranchSearch { branch, kind, range, limit, budget, found: &found, present };
+                items.into_iter().try_for_each(|item| search.add(item))?;
             }
         }
-        for branch in stored {
-            let Branch { tenant, matchers, .. } = &branch;
+        for branch @ Branch { tenant, matchers, .. } in &stored {
             let query = HeadQuery { tenant, kind, reduction, matchers, range };
-            let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-                let mut found = found.lock();
-                from_head(head, matchers, &HeadItems { found: RefCell::new(&mut found), branch: &branch, present })
-            };
+            let search = &BranchSearch { branch, kind, range, limit, budget, found: &found, present };
+            let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| T::search_head(head, matchers, search);
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
-            let blocks = self.blocks_with_series(query, blocks, budget);
-            let search = BlockSearch { kind, matchers, range, budget };
-            let add = |item: T| found.lock().extend([present(&branch, item)]).map_err(Refused);
-            self.blocks.read_each(&blocks, Files::Labels, |block| T::search(block, search, &add)).await?;
+            let mut blocks = self.blocks_with_series(query, blocks, budget);
+            // A block that reaches beyond the range has to check the times of what the others have not found.
+            blocks.cold_sort_by_key(|block| range.intersection(block.tags.range) != Some(block.tags.range));
+            self.blocks.read_each(&blocks, Files::Labels, |block| T::search_block(block, search)).await?;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;

@@ -21,7 +21,7 @@ use metrolith_storage::block::ranks::{arrange, label_order};
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 /// Results beyond a limit are dropped at least this many at a time, so that a small limit does not mean many sorts.
-const MIN_SURPLUS: usize = 4096;
+const MIN_SURPLUS: usize = 256;
 
 /// One result of a look-up.
 pub(crate) trait LookupItem: Ord + Hash + Sized {
@@ -98,9 +98,14 @@ impl<'a, T: LookupItem> LookupResults<'a, T> {
         })
     }
 
+    /// No greater item can be among the first.
+    pub(crate) fn last(&self) -> Option<&T> {
+        self.items.get(self.limit.checked_sub(1)?).filter(|_| self.is_truncated)
+    }
+
     /// Returns the bytes that the item adds: 0 if it is a duplicate or beyond the limit.
     fn insert(&mut self, item: T) -> usize {
-        if self.is_truncated && self.items[..self.limit].last().is_none_or(|last| item >= *last) {
+        if self.limit == 0 || self.last().is_some_and(|last| item >= *last) {
             return 0;
         }
         let (hash, bytes) = (self.hasher.hash_one(&item), item.bytes());

@@ -5,9 +5,8 @@
 //!
 //! *Not here:* samples and bytes (`query::stats::usage`).
 
-use std::collections::{HashMap, HashSet};
-
 use futures::FutureExt;
+use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
 
 use crate::jobs::budget::ChargeGuard;

@@ -28,6 +28,9 @@ use metrolith_storage::head::{HeadPartKind, HeadReader, Reduction};
 /// The series of another server count if they have a sample this recent, which its head always holds.
 const REMOTE_HEAD_MS: i64 = HOUR_MS;
 
+/// So many pairs are added to the counts before a waiting writer gets the head.
+const PAIRS_PER_PAUSE: usize = 128;
+
 /// A name and its count.
 pub type NamedCount = (String, u64);
 
@@ -90,8 +93,10 @@ impl LabelCounts {
         };
         self.series += pairs.series;
         let mut charges = BatchedCharge::new(budget);
-        pairs.iter().try_for_each(|(name, value, series)| {
-            head.pause();
+        pairs.iter().enumerate().try_for_each(|(at, (name, value, series))| {
+            if at.is_multiple_of(PAIRS_PER_PAUSE) {
+                head.pause();
+            }
             match self.names.entry_ref(name).or_default().entry_ref(value) {
                 EntryRef::Occupied(entry) => {
                     *entry.into_mut() += series;

@@ -11,11 +11,12 @@
 //!
 //! *Not here:* the share of a series in a block (`block::read::usage`), sorting and JSON (`api::http::status::usage`).
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use hashbrown::HashMap;
+use hashbrown::hash_map::EntryRef;
+use hashbrown::{HashMap, HashSet};
 
 use super::metric_series::SERIES_HASH_BYTES;
 use crate::error::storage_error;
@@ -144,11 +145,11 @@ impl<'a> UsageCounter<'a> {
     }
 
     fn row(&mut self, name: &str) -> Result<&mut UsageRow, Error> {
+        let row = self.usage.rows.entry_ref(name);
         // A map that grows briefly holds its entries three times.
-        let bytes =
-            if self.usage.rows.contains_key(name) { 0 } else { 3 * size_of::<(String, UsageRow)>() + name.len() };
+        let bytes = if let EntryRef::Vacant(_) = row { 3 * size_of::<(String, UsageRow)>() + name.len() } else { 0 };
         self.charges.charge(bytes as u64)?;
-        Ok(self.usage.rows.entry_ref(name).or_default())
+        Ok(row.or_default())
     }
 
     /// Counts a series unless it was seen before, and returns its row.

@@ -69,6 +69,7 @@ pub use write::writer::{BlockWriter, SeriesInput};
 pub use integrity::copies::{Damage, FileCache};
 pub use integrity::hashed::HashedBlock;
 pub use integrity::stored::{StoredFile, StoredKind, StoredName, Version};
+pub use read::label_lookup::TextLookup;
 pub use read::open::{BlockFooters, OpenBlock};
 pub use read::pieces::{Piece, PieceCache, PieceKey};
 pub use read::selector::{SeriesCursor, SeriesRow};

@@ -175,7 +175,7 @@ impl Rows {
     }
 }
 
-/// Rearranges `items` so that the item at `order[i]` comes `i`-th. `order` must hold every index once.
+/// Rearranges `items` so that the item at `order[i]` comes `i`-th. Drops the items that `order` does not list.
 pub fn arrange<T>(items: Vec<T>, order: &[u32]) -> Vec<T> {
     let mut items: Vec<Option<T>> = items.into_iter().map(Some).collect();
     let mut arranged = Vec::with_capacity(order.len());

@@ -51,6 +51,9 @@ impl HeadReader<'_> {
         // The scan runs in slices, between which writers can take the lock. It resumes at value number `next` of the
         // last name in `out.names`.
         let (_, mut pairs) = self.scan_index(<(usize, LabelPairs)>::default, |tenant, (next, out)| {
+            if let [name] = tenant.index.names_from(out.names.len().wrapping_sub(1), 1) {
+                tenant.index.prefetch_pairs(&name.pairs[*next..]);
+            }
             for _ in 0..ITEMS_PER_SLICE {
                 let name = out.names.len().checked_sub(1).map(|at| &tenant.index.names_from(at, 1)[0]);
                 let Some(pair) = name.and_then(|name| name.pairs.get(*next)).map(|id| tenant.index.pair(*id)) else {
@@ -75,7 +78,7 @@ impl HeadReader<'_> {
     }
 
     /// Number of the tenant's series.
-    fn series(&self) -> u64 {
+    pub(super) fn series(&self) -> u64 {
         self.current().map_or(0, |(_, tenant)| tenant.index.all.len())
     }
 

@@ -14,7 +14,9 @@ use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::postings::{Postings, push_id};
+use super::reader::ITEMS_PER_SLICE;
 use metrolith_model::labels::{LabelIter, push_canonical};
+use metrolith_model::prefetch;
 
 /// A label name and the pairs that have it.
 #[derive(Debug)]
@@ -126,6 +128,16 @@ impl InvertedIndex {
 
     pub(super) fn pair(&self, id: u32) -> &InternedPair {
         &self.pairs[id as usize]
+    }
+
+    /// Requests the memory of the pairs that a slice of a scan of `ids` visits, so that its cache misses overlap.
+    pub(super) fn prefetch_pairs(&self, ids: &[u32]) {
+        for pair in ids.iter().take(ITEMS_PER_SLICE).map(|id| self.pair(*id)) {
+            pair.value.as_bytes().first().inspect(|byte| prefetch(*byte));
+            if let Postings::Bitmap(bitmap) = &pair.postings {
+                prefetch(&**bitmap);
+            }
+        }
     }
 
     /// The pair of a name and a value, if some series has it.

@@ -1,11 +1,12 @@
 //! Lists the label names, or the values of one label, among the matching series of a head.
 //!
-//! *Terms:* a *probe* tests whether one series of a label pair has samples in the range.
+//! *Terms:* a *text* is such a name or value. Its *witness* is one matching series that has it, with samples in the range.
 //!
-//! *Flow:* the index has the answer, and a few probes confirm most of it for a part of the head's time. Only the series
-//! of the remaining pairs are visited. The matching series are visited instead if they are few.
+//! *Flow:* the index lists the texts, and the newest matching series of each is nearly always a witness. If few series
+//! match, they are visited instead.
 //!
-//! *Invariants:* series that writers create during a look-up are ignored, so it ends.
+//! *Invariants:* no series is examined twice, unless it is a witness. Series that writers create during a look-up are
+//! ignored, so it ends.
 //!
 //! *Not here:* removing duplicates and sorting (`query::lookups::lookup_results`).
 
@@ -15,71 +16,48 @@ use hashbrown::HashSet;
 use roaring::RoaringBitmap;
 
 use super::core::Head;
-use super::index::InternedName;
 use super::matching::infallible;
-use super::postings::Postings;
-use super::reader::{HeadReader, ITEMS_PER_SLICE, SERIES_WORK};
+use super::reader::{HeadReader, SERIES_WORK, SLICE_WORK, VALUE_WORK};
+use super::series::MemSeries;
 use metrolith_model::{Matcher, TimeRange};
 
-/// A name is probed with this many of its pairs.
-const PROBED_PAIRS: usize = 4;
-
-/// Visiting the matching series is faster than scanning a label's values if there are fewer than this many per value.
-const SERIES_PER_VALUE: u64 = 2;
-
-/// Whether the caller already has a name or value. Most are in every shard, and only the first need find their series.
+/// Whether the caller already has a name or value. Most are in every shard, and only the first need find a witness.
 type IsKnown<'a> = &'a dyn Fn(&str) -> bool;
+
+/// The texts that a look-up wants.
+struct TextSearch<'a> {
+    /// `None` for label names.
+    label: Option<&'a str>,
+    /// The matchers of `label`.
+    filters: Vec<&'a Matcher>,
+    is_known: IsKnown<'a>,
+    range: TimeRange,
+}
+
+impl TextSearch<'_> {
+    fn wants(&self, text: &str) -> bool {
+        !(self.is_known)(text) && self.filters.iter().all(|m| m.matches(text))
+    }
+}
+
+/// Where a scan of the index's texts goes on.
+#[derive(Default)]
+struct TextScan {
+    next: usize,
+    /// The number of texts when the scan began.
+    end: Option<usize>,
+    /// The last series of the next text that was no witness.
+    rejected: Option<u32>,
+}
 
 impl HeadReader<'_> {
     /// Distinct label names of the matching series in the range, unsorted.
     pub fn label_names(&mut self, matchers: &[Matcher], range: TimeRange) -> Vec<String> {
-        self.further_label_names(matchers, range, &|_| false)
-    }
-
-    /// Like [`HeadReader::label_names`], but may leave out the known names.
-    pub fn further_label_names(
-        &mut self,
-        matchers: &[Matcher],
-        range: TimeRange,
-        is_known: IsKnown<'_>,
-    ) -> Vec<String> {
-        if matchers.is_empty() {
-            return self.all_names(range, is_known);
-        }
-        let ids = self.matching_in(matchers, range);
-        let scan = self.scan_index(<(usize, Vec<String>)>::default, |tenant, (next, found)| {
-            let slice = tenant.index.names_from(*next, ITEMS_PER_SLICE);
-            *next += slice.len();
-            found.extend(
-                slice
-                    .iter()
-                    .filter(|name| !is_known(&name.text) && name.series.intersects(&ids))
-                    .map(|name| name.text.to_string()),
-            );
-            Ok(slice.len() == ITEMS_PER_SLICE)
-        });
-        infallible(scan).1
-    }
-
-    fn all_names(&mut self, range: TimeRange, is_known: IsKnown<'_>) -> Vec<String> {
-        let probe = Probe::new(self.head(), range);
-        // The position in the index, the names that probes have confirmed, and the others.
-        type NameScan = (usize, Vec<String>, Vec<String>);
-        let scan = self.scan_head(NameScan::default, |head, tenant, (next, confirmed, others)| {
-            let slice = tenant.index.names_from(*next, ITEMS_PER_SLICE);
-            *next += slice.len();
-            for InternedName { text, pairs, .. } in
-                slice.iter().filter(|name| !name.pairs.is_empty() && !is_known(&name.text))
-            {
-                let mut spread = pairs.iter().rev().step_by(pairs.len().div_ceil(PROBED_PAIRS));
-                let is_confirmed = spread.any(|id| probe.confirms(head, &tenant.index.pair(*id).postings));
-                (if is_confirmed { &mut *confirmed } else { &mut *others }).push(text.to_string());
-            }
-            Ok(slice.len() == ITEMS_PER_SLICE)
-        });
-        let (_, mut names, others) = infallible(scan);
-        // The first value ends the search.
-        names.extend(others.into_iter().filter(|name| self.all_values(name, probe, &|_| false, |_| Err(())).is_err()));
+        let mut names = Vec::new();
+        infallible(self.distinct_texts(None, (matchers, range), |name, _| {
+            names.push(name.to_owned());
+            Ok(())
+        }));
         names
     }
 
@@ -91,137 +69,138 @@ impl HeadReader<'_> {
         range: TimeRange,
         mut visit: impl FnMut(&str) -> Result<(), E>,
     ) -> Result<(), E> {
+        self.distinct_texts(Some(name), (matchers, range), |value, _| visit(value))
+    }
+
+    /// Few series that give the same look-up the same answer.
+    pub(super) fn witnesses(&mut self, label: Option<&str>, selection: (&[Matcher], TimeRange)) -> RoaringBitmap {
+        let mut ids = RoaringBitmap::new();
+        infallible(self.distinct_texts(label, selection, |_, id| {
+            ids.insert(id);
+            Ok(())
+        }));
+        ids
+    }
+
+    fn distinct_texts<E>(
+        &mut self,
+        label: Option<&str>,
+        selection: (&[Matcher], TimeRange),
+        mut visit: impl FnMut(&str, u32) -> Result<(), E>,
+    ) -> Result<(), E> {
         let seen = RefCell::new(HashSet::<Box<str>>::new());
-        self.further_label_values(name, matchers, range, &|value| seen.borrow().contains(value), |value| {
-            seen.borrow_mut().insert(value.into());
-            visit(value)
+        self.label_texts(label, selection, &|text| seen.borrow().contains(text), &mut |text, id| {
+            seen.borrow_mut().insert(text.into());
+            visit(text, id)
         })
     }
 
-    /// Like [`HeadReader::label_values`], but leaves out the known values, and repeats one until it is known.
-    pub fn further_label_values<E>(
+    /// Calls `visit` with each value of `label`, or without one each label name, and the id of its witness. Leaves out
+    /// the known texts, and may repeat one until it is known.
+    pub fn label_texts<E>(
         &mut self,
-        name: &str,
-        matchers: &[Matcher],
-        range: TimeRange,
+        label: Option<&str>,
+        (matchers, range): (&[Matcher], TimeRange),
         is_known: IsKnown<'_>,
-        mut visit: impl FnMut(&str) -> Result<(), E>,
+        visit: &mut dyn FnMut(&str, u32) -> Result<(), E>,
     ) -> Result<(), E> {
-        let values = self.current().and_then(|(_, tenant)| tenant.index.name(name)).map_or(0, |name| name.pairs.len());
-        if values == 0 {
+        let Some(range) = self.head().range_to_test(range) else { return Ok(()) };
+        if label.is_some_and(|label| self.value_count(label) == 0) {
             return Ok(());
         }
-        if matchers.is_empty() {
-            let probe = Probe::new(self.head(), range);
-            return self.all_values(name, probe, is_known, visit);
+        // A pattern for the label itself is tested on its values. Their postings may hold most of the tenant.
+        let is_filter = |m: &&Matcher| label == Some(&*m.name);
+        let indexed = Vec::from_iter(matchers.iter().filter(|m| !is_filter(m) || m.literals().is_some()).cloned());
+        let ids = self.matching(&indexed);
+        let search = TextSearch { label, filters: matchers.iter().filter(is_filter).collect(), is_known, range };
+        match label {
+            _ if ids.is_empty() => Ok(()),
+            Some(label) if self.has_fewer_series(&ids, label) => self.values_of_series(label, &ids, &search, visit),
+            _ => self.texts_of_index(ids, &search, visit),
         }
-        let (ids, range) = (self.matching(matchers), Probe::new(self.head(), range).range);
-        if ids.len() < SERIES_PER_VALUE * values as u64 {
-            return self.values_of(name, &ids, range, is_known, visit);
-        }
-        let mut unconfirmed = RoaringBitmap::new();
-        self.scan_values(name, is_known, |head, value, postings| {
-            if !postings.intersects(&ids) {
-                return Ok(());
-            }
-            if range == TimeRange::all() {
-                return visit(value);
-            }
-            let matching = postings.intersection(&ids);
-            if has_samples(head, [matching.max(), matching.min()].into_iter().flatten(), range) {
-                return visit(value);
-            }
-            unconfirmed |= matching;
-            Ok(())
-        })?;
-        self.values_of(name, &unconfirmed, range, is_known, visit)
     }
 
-    fn all_values<E>(
+    fn texts_of_index<E>(
         &mut self,
-        name: &str,
-        probe: Probe,
-        is_known: IsKnown<'_>,
-        mut visit: impl FnMut(&str) -> Result<(), E>,
+        mut ids: RoaringBitmap,
+        search: &TextSearch<'_>,
+        visit: &mut dyn FnMut(&str, u32) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut unconfirmed = RoaringBitmap::new();
-        self.scan_values(name, is_known, |head, value, postings| {
-            if probe.confirms(head, postings) {
-                return visit(value);
+        let prefix = search.filters.iter().map(|m| m.prefix()).max_by_key(|prefix| prefix.len()).unwrap_or("");
+        let scan = self.scan_head(TextScan::default, |head, tenant, scan| {
+            let names = tenant.index.names_from(0, usize::MAX);
+            let label = match search.label.map(|label| tenant.index.name(label)) {
+                Some(None) => return Ok(false),
+                label => label.flatten(),
+            };
+            let end = *scan.end.get_or_insert(label.map_or(names.len(), |label| label.pairs.len()));
+            if let Some(label) = label.filter(|_| prefix.is_empty()) {
+                tenant.index.prefetch_pairs(&label.pairs[scan.next..end]);
             }
-            postings.add_to(&mut unconfirmed);
-            Ok(())
-        })?;
-        unconfirmed.remove_range(probe.first_new_id..);
-        self.values_of(name, &unconfirmed, probe.range, is_known, visit)
-    }
-
-    /// Calls `each` at least once with every unknown value of a label and its series.
-    fn scan_values<E>(
-        &mut self,
-        name: &str,
-        is_known: IsKnown<'_>,
-        mut each: impl FnMut(&Head, &str, &Postings) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let scan = self.scan_head(usize::default, |head, tenant, next| {
-            let Some(name) = tenant.index.name(name) else { return Ok(false) };
-            let slice = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
-            *next += slice.len();
-            slice
-                .iter()
-                .map(|id| tenant.index.pair(*id))
-                .filter(|pair| !is_known(&pair.value))
-                .try_for_each(|pair| each(head, &pair.value, &pair.postings))?;
-            Ok(slice.len() == ITEMS_PER_SLICE)
+            let mut work = 0;
+            while work < SLICE_WORK {
+                if let Some(label) = label.filter(|_| !prefix.is_empty()) {
+                    scan.next = label.find_prefix(prefix, scan.next..end).unwrap_or(end);
+                }
+                if scan.next == end {
+                    return Ok(false);
+                }
+                let (text, postings) = match label.map(|label| tenant.index.pair(label.pairs[scan.next])) {
+                    Some(pair) => (&pair.value, &pair.postings),
+                    None => (&names[scan.next].text, &names[scan.next].series),
+                };
+                work += VALUE_WORK + text.len();
+                let below = scan.rejected.take();
+                if (below.is_some() || search.wants(text))
+                    && let Some(id) = postings.last_in(&ids, below)
+                {
+                    work += SERIES_WORK;
+                    if !head.series_by_id(id).is_some_and(|series| series.is_listed_in(search.range)) {
+                        ids.remove(id);
+                        scan.rejected = Some(id);
+                        continue;
+                    }
+                    visit(text, id)?;
+                }
+                scan.next += 1;
+            }
+            Ok(true)
         });
         scan.map(drop)
     }
 
-    /// Calls `visit` with the unknown values of the label among the series `ids` that are in the range.
-    fn values_of<E>(
+    fn values_of_series<E>(
         &mut self,
-        name: &str,
+        label: &str,
         ids: &RoaringBitmap,
-        range: TimeRange,
-        is_known: IsKnown<'_>,
-        mut visit: impl FnMut(&str) -> Result<(), E>,
+        search: &TextSearch<'_>,
+        visit: &mut dyn FnMut(&str, u32) -> Result<(), E>,
     ) -> Result<(), E> {
         self.for_each_series(ids, |head, tenant, series| {
-            if range == TimeRange::all() || series.has_chunks_in(range) {
-                let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), name);
-                if !value.is_empty() && !is_known(value) {
-                    visit(value)?;
-                }
+            let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), label);
+            if !value.is_empty() && search.wants(value) && series.is_listed_in(search.range) {
+                visit(value, series.id)?;
             }
-            Ok(SERIES_WORK)
+            Ok(SERIES_WORK + value.len())
         })
     }
 }
 
-#[derive(Clone, Copy)]
-struct Probe {
-    /// All time, if the head lay within the requested range when the look-up began.
-    range: TimeRange,
-    first_new_id: u32,
-}
-
-impl Probe {
-    #[inline]
-    fn new(head: &Head, range: TimeRange) -> Self {
-        Self { range: if head.is_within(range) { TimeRange::all() } else { range }, first_new_id: head.next_id }
-    }
-
-    /// Whether the newest or the oldest series of `postings` counts. If not, one of the others may.
-    fn confirms(&self, head: &Head, postings: &Postings) -> bool {
-        if self.range == TimeRange::all() {
-            return postings.has_below(self.first_new_id);
+impl Head {
+    /// The range for [`MemSeries::is_listed_in`]: all time if the head lies within `range`, and `None` if outside.
+    pub(super) fn range_to_test(&self, range: TimeRange) -> Option<TimeRange> {
+        if self.is_within(range) {
+            return Some(TimeRange::all());
         }
-        has_samples(head, postings.ends().filter(|id| *id < self.first_new_id), self.range)
+        self.windows.list().iter().any(|w| range.overlaps(&TimeRange::new(w.min_t, w.max_t))).then_some(range)
     }
 }
 
-fn has_samples(head: &Head, ids: impl Iterator<Item = u32>, range: TimeRange) -> bool {
-    ids.filter_map(|id| head.series_by_id(id)).any(|series| series.has_chunks_in(range))
+impl MemSeries {
+    /// The series of a part have no chunks, and were filtered by time on their node.
+    pub(super) fn is_listed_in(&self, range: TimeRange) -> bool {
+        range == TimeRange::all() || self.has_chunks_in(range)
+    }
 }
 
 #[cfg(test)]
@@ -229,41 +208,101 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
+    use proptest::sample::select;
 
     use super::*;
-    use crate::head::HeadOptions;
+    use crate::head::{HeadOptions, HeadPartKind, PartReader, Reduction};
     use metrolith_model::labels::series_hash;
+    use metrolith_model::matcher::all_match;
     use metrolith_model::time::WINDOW_MS;
-    use metrolith_model::{Labels, TenantId};
+    use metrolith_model::{Labels, MatchOp, TenantId, work_limit};
 
     const STEP: i64 = WINDOW_MS / 8;
 
+    fn add(head: &mut Head, labels: &Labels, steps: std::ops::RangeInclusive<i64>) {
+        let tenant = TenantId::anonymous();
+        let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
+        for step in steps {
+            head.append_float(id, step * STEP, 1.0, 0, i64::MAX);
+        }
+    }
+
+    /// The head that another node gets for a read.
+    fn sent(mut head: &Head, read: (HeadPartKind<'_>, Option<Reduction<'_>>), of: (&[Matcher], TimeRange)) -> Head {
+        let (tenant, mut reader) = (TenantId::anonymous(), PartReader::default());
+        let part = infallible(HeadReader::new(&mut head, &tenant).reduced_part(read, of.0, of.1, |_| Ok(())));
+        part.into_frames().for_each(|frame| reader.read(&frame.unwrap()).unwrap());
+        reader.finish().unwrap()
+    }
+
+    fn texts(mut head: &Head, label: Option<&str>, selection: (&[Matcher], TimeRange)) -> Vec<String> {
+        let mut found = Vec::new();
+        infallible(HeadReader::new(&mut head, &TenantId::anonymous()).distinct_texts(label, selection, |text, _| {
+            found.push(text.to_owned());
+            Ok(())
+        }));
+        found.sort();
+        found
+    }
+
+    fn matcher() -> impl Strategy<Value = Matcher> {
+        let name = select(vec!["A", "__name__", "v", "v", "pod", "absent"]);
+        let op = select(vec![MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::Regex, MatchOp::NotRegex]);
+        let value = select(vec!["", "1", "1|2", "|2", "1.*", ".*[02]", ".+", ".*"]);
+        (name, op, value).prop_map(|(name, op, value)| Matcher::new(name, op, value).unwrap())
+    }
+
     proptest! {
         #[test]
-        fn a_part_of_the_time_has_the_values_of_the_series_that_lived_then(
-            lives in prop::collection::vec((0..6u8, 0..2u8, 0..24i64, 0..5i64), 1..60),
-            (from, length) in (0..28i64, 0..6i64),
+        fn look_ups_in_a_head_and_in_its_parts_equal_a_scan(
+            lives in prop::collection::vec((0..14u8, 0..4u8, 0..24i64, 0..5i64), 1..150),
+            (from, length) in (-2..32i64, prop_oneof![0..6i64, Just(40)]),
+            matchers in prop::collection::vec(matcher(), 0..3),
+            label in select(vec![None, Some("v"), Some("v"), Some("pod"), Some("absent")]),
+            limit in 0..12usize,
         ) {
-            let (mut head, tenant) = (Head::new(HeadOptions::default(), 0), TenantId::anonymous());
-            let mut expected = BTreeSet::new();
-            for (pod, (value, job, born, age)) in lives.into_iter().enumerate() {
-                let pairs = [("job", job.to_string()), ("pod", pod.to_string()), ("v", value.to_string())];
-                let labels = Labels::from_pairs(pairs);
-                let hash = series_hash(tenant.as_str(), labels.canonical());
-                let id = head.get_or_create(&tenant, hash, labels.canonical());
-                for step in born..=born + age {
-                    head.append_float(id, step * STEP, 1.0, 0, i64::MAX);
+            let (mut head, mut series) = (Head::new(HeadOptions::default(), 0), BTreeSet::new());
+            for (pod, (value, metric, born, age)) in lives.into_iter().enumerate() {
+                let text = |n: u8| if n == 0 { String::new() } else { n.to_string() };
+                let rare = (format!("n{born}"), text(value / 12));
+                let pairs = [("A", text(value / 13)), ("__name__", text(metric)), ("v", text(value)), (&rare.0, rare.1)];
+                let labels = Labels::from_pairs(pairs).with("pod", &pod.to_string());
+                add(&mut head, &labels, born..=born + age);
+                if born <= from + length && from <= born + age && all_match(&matchers, labels.canonical()) {
+                    series.insert(labels);
                 }
-                expected.extend((job == 0 && born <= from + length && from <= born + age).then(|| value.to_string()));
             }
-            let (range, mut found) = (TimeRange::new(from * STEP, (from + length) * STEP), Vec::new());
-            let matchers = [Matcher::equal("job", "0")];
-            infallible(HeadReader::new(&mut &head, &tenant).label_values("v", &matchers, range, |value| {
-                found.push(value.to_owned());
-                Ok(())
-            }));
-            found.sort();
-            prop_assert_eq!(found, Vec::from_iter(expected));
+            let selection = (&matchers[..], TimeRange::new(from * STEP, (from + length) * STEP));
+            let pairs = series.iter().flat_map(Labels::iter).filter(|(name, _)| label.is_none_or(|l| l == *name));
+            let expected = BTreeSet::from_iter(pairs.map(|(name, value)| label.map_or(name, |_| value)));
+            let part = sent(&head, (label.map_or(HeadPartKind::Names, HeadPartKind::Values), None), selection);
+            prop_assert!(part.slab.iter().count() <= expected.len());
+            for head in [&head, &part] {
+                prop_assert_eq!(texts(head, label, selection), Vec::from_iter(expected.iter().copied()));
+            }
+
+            let part = sent(&head, (HeadPartKind::Labels, Some(Reduction::First(limit))), selection);
+            let first = BTreeSet::from_iter(part.slab.iter().map(|(_, series)| part.labels_of(series)));
+            prop_assert_eq!(first, series.into_iter().take(limit).collect());
         }
+    }
+
+    #[test]
+    fn a_look_up_costs_its_answer_and_not_the_matching_series() {
+        let work = |pods: u32| {
+            let mut head = Head::new(HeadOptions::default(), 0);
+            for (pod, metric) in (0..pods).flat_map(|pod| (0..20).map(move |metric| (pod, metric))) {
+                let labels = Labels::from_pairs([("__name__", format!("m{metric}")), ("pod", pod.to_string())]);
+                add(&mut head, &labels, 0..=2);
+            }
+            let matchers = [("__name__", "(?i).*M1.*"), ("pod", ".+")];
+            let matchers = matchers.map(|(name, pattern)| Matcher::new(name, MatchOp::Regex, pattern).unwrap());
+            let before = work_limit::spent();
+            for (label, step, count) in [(None, 1, 2), (Some("__name__"), 1, 11), (None, 7, 0)] {
+                assert_eq!(texts(&head, label, (&matchers, TimeRange::new(step * STEP, step * STEP))).len(), count);
+            }
+            work_limit::spent() - before
+        };
+        assert_eq!(work(500), work(5));
     }
 }

@@ -162,14 +162,26 @@ impl HeadReader<'_> {
             }
             return;
         };
+        if matches!((m.op, &*m.value), (MatchOp::Regex, ".+") | (MatchOp::NotEqual, "")) {
+            return name.series.intersect_into(ids);
+        }
         let tested = name.pairs.len() / if m.prefix().is_empty() { 1 } else { SKIPS_PER_TEST };
         if ids.len() < SCAN_VALUES_FACTOR * tested as u64 {
             *ids = self.filter_by_series_scan(m, ids);
         } else if matches_absent {
-            *ids -= self.find_by_value_scan(m, false);
+            *ids -= self.find_by_value_scan((&m.name, ""), &|value| !m.matches(value));
         } else {
-            *ids &= self.find_by_value_scan(m, true);
+            *ids &= self.find_by_value_scan((&m.name, m.prefix()), &|value| m.matches(value));
         }
+    }
+
+    pub(super) fn value_count(&self, label: &str) -> usize {
+        self.current().and_then(|(_, tenant)| tenant.index.name(label)).map_or(0, |name| name.pairs.len())
+    }
+
+    /// Whether visiting the series `ids` is faster than scanning the values of `label`.
+    pub(super) fn has_fewer_series(&self, ids: &RoaringBitmap, label: &str) -> bool {
+        ids.len() < SCAN_VALUES_FACTOR * self.value_count(label) as u64
     }
 
     /// Returns the `ids` that match, by scanning the series.
@@ -185,32 +197,34 @@ impl HeadReader<'_> {
         kept
     }
 
-    /// Returns the series whose value matches (or does not, if `should_match` is false), by scanning the values.
-    fn find_by_value_scan(&mut self, m: &Matcher, should_match: bool) -> RoaringBitmap {
+    /// Returns the series whose value of `label` passes `test`, which only those that begin with `prefix` may.
+    pub(super) fn find_by_value_scan(
+        &mut self,
+        (label, prefix): (&str, &str),
+        test: &dyn Fn(&str) -> bool,
+    ) -> RoaringBitmap {
         // The index of the next value, the number of values when the scan began, and the series found. Values added
         // later belong only to new series, which are not candidates.
         type ValueScan = (usize, usize, RoaringBitmap);
-        let prefix = if should_match { m.prefix() } else { "" };
         let (.., found) = infallible(self.scan_index(ValueScan::default, |tenant, (next, end, found)| {
-            let Some(name) = tenant.index.name(&m.name) else { return Ok(false) };
+            let Some(name) = tenant.index.name(label) else { return Ok(false) };
             if *next == 0 {
                 *end = name.pairs.len();
             }
-            let mut work = 0;
+            let (mut work, mut lists) = (0, Vec::new());
             while work < SLICE_WORK {
                 let slice_end = (*end).min(*next + SKIPS_PER_SLICE);
                 let Some(at) = name.find_prefix(prefix, *next..slice_end) else {
                     *next = slice_end;
-                    return Ok(slice_end < *end);
+                    break;
                 };
                 let pair = tenant.index.pair(name.pairs[at]);
                 work += at - *next + VALUE_WORK + pair.value.len();
                 *next = at + 1;
-                if m.matches(&pair.value) == should_match {
-                    pair.postings.add_to(found);
-                }
+                lists.extend(test(&pair.value).then_some(&pair.postings));
             }
-            Ok(true)
+            *found |= Postings::union(&lists);
+            Ok(*next < *end)
         }));
         found
     }
@@ -245,10 +259,7 @@ impl<'a> LiteralPostings<'a> {
     }
 
     fn into_bitmap(self) -> RoaringBitmap {
-        let mut all = self.0.iter();
-        let mut set = all.next().map(|p| p.to_bitmap()).unwrap_or_default();
-        all.for_each(|p| p.add_to(&mut set));
-        set
+        if let [one] = &self.0[..] { one.to_bitmap() } else { Postings::union(&self.0) }
     }
 
     fn intersect_into(self, set: &mut RoaringBitmap) {

@@ -63,6 +63,7 @@ mod select;
 mod selected;
 mod senders;
 mod series;
+mod series_lookup;
 mod shrink;
 mod snapshot;
 mod symbols;

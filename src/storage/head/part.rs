@@ -16,8 +16,7 @@ use roaring::RoaringBitmap;
 
 use super::core::{Head, HeadTenant};
 use super::exemplars::ExemplarEntry;
-use super::matching::infallible;
-use super::reader::{HeadReader, ITEMS_PER_SLICE, SERIES_WORK};
+use super::reader::{HeadReader, SERIES_WORK};
 use super::reduced::push_pair_count;
 use super::reduction::Reduction;
 use super::restore::{RestoreError, Restorer, read_section};
@@ -156,9 +155,10 @@ impl HeadReader<'_> {
                 builder.item(SectionTag::Outlines, |out| outline.push(out))
             }),
             Reduction::First(limit) => {
-                let ids = self.matching_in(matchers, range);
-                let ids =
-                    if ids.len() > limit as u64 { self.first_series(&ids, limit, &mut builder.admit)? } else { ids };
+                let ids = match self.series() > limit as u64 {
+                    true => self.first_series((matchers, range), limit, &mut builder.admit)?,
+                    false => self.matching_in(matchers, range),
+                };
                 self.for_each_series(&ids, |head, tenant, series| {
                     builder.series(head, tenant, series, &[]).map(|()| SERIES_WORK)
                 })
@@ -190,48 +190,12 @@ impl HeadReader<'_> {
             }
             HeadPartKind::Counts => self.matching(matchers),
             HeadPartKind::Labels => self.matching_in(matchers, range),
-            HeadPartKind::Names => {
-                let ids = self.matching_in(matchers, range);
-                self.series_covering_names(&ids)
-            }
-            HeadPartKind::Values(name) => {
-                let ids = self.matching_in(matchers, range);
-                self.series_covering_values(&ids, name)
-            }
+            HeadPartKind::Names => self.witnesses(None, (matchers, range)),
+            HeadPartKind::Values(name) => self.witnesses(Some(name), (matchers, range)),
         };
         self.for_each_series(&ids, |head, tenant, series| {
             builder.series(head, tenant, series, &[]).map(|()| SERIES_WORK)
         })
-    }
-
-    /// A subset of `ids` that covers all their label names.
-    fn series_covering_names(&mut self, ids: &RoaringBitmap) -> RoaringBitmap {
-        // Index of the name, index of its next value, series found.
-        type NameScan = (usize, usize, RoaringBitmap);
-        let (.., found) = infallible(self.scan_index(NameScan::default, |tenant, (name_at, next, found)| {
-            let [name] = tenant.index.names_from(*name_at, 1) else { return Ok(false) };
-            let batch = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
-            let first = batch.iter().find_map(|pair| tenant.index.pair(*pair).postings.first_in(ids));
-            found.extend(first);
-            *next += batch.len();
-            if first.is_some() || batch.len() < ITEMS_PER_SLICE {
-                (*name_at, *next) = (*name_at + 1, 0);
-            }
-            Ok(true)
-        }));
-        found
-    }
-
-    /// A subset of `ids` that covers all their values of one label.
-    fn series_covering_values(&mut self, ids: &RoaringBitmap, name: &str) -> RoaringBitmap {
-        let (_, found) = infallible(self.scan_index(<(usize, RoaringBitmap)>::default, |tenant, (next, found)| {
-            let Some(name) = tenant.index.name(name) else { return Ok(false) };
-            let batch = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
-            found.extend(batch.iter().filter_map(|pair| tenant.index.pair(*pair).postings.first_in(ids)));
-            *next += batch.len();
-            Ok(batch.len() == ITEMS_PER_SLICE)
-        }));
-        found
     }
 }
 

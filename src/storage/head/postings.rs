@@ -4,7 +4,7 @@
 //!
 //! *Not here:* the label pair itself (`index`).
 
-use roaring::RoaringBitmap;
+use roaring::{MultiOps, RoaringBitmap};
 
 /// Number of ids stored without a heap allocation.
 const INLINE: usize = 3;
@@ -170,38 +170,25 @@ impl Postings {
         }
     }
 
-    /// The lowest id that is in `set`.
-    pub(super) fn first_in(&self, set: &RoaringBitmap) -> Option<u32> {
-        match self {
-            Self::Inline { .. } => self.inline().iter().copied().find(|id| set.contains(*id)),
-            Self::Bitmap(bitmap) => bitmap.iter().find(|id| set.contains(*id)),
-        }
-    }
-
-    /// The highest and the lowest id.
-    pub(super) fn ends(&self) -> impl Iterator<Item = u32> {
-        let ends = match self {
-            Self::Inline { .. } => [self.inline().last().copied(), self.inline().first().copied()],
-            Self::Bitmap(bitmap) => [bitmap.max(), bitmap.min()],
+    /// The highest id that is in `set`, and lower than `below`.
+    pub(super) fn last_in(&self, set: &RoaringBitmap, below: Option<u32>) -> Option<u32> {
+        let end = below.unwrap_or(u32::MAX);
+        let Self::Bitmap(bitmap) = self else {
+            return self.inline().iter().copied().rfind(|id| *id < end && set.contains(*id));
         };
-        ends.into_iter().flatten()
+        let (few, many) = if bitmap.len() <= set.len() { (&**bitmap, set) } else { (set, &**bitmap) };
+        if below.is_none() && few.len() > MAX_PROBED_IDS && few.is_disjoint(many) {
+            return None;
+        }
+        few.range(..end).rfind(|id| many.contains(*id))
     }
 
-    /// Whether `self` has an id below `id`.
-    pub(super) fn has_below(&self, id: u32) -> bool {
-        match self {
-            Self::Inline { .. } => self.inline().first().is_some_and(|first| *first < id),
-            Self::Bitmap(bitmap) => bitmap.min().is_some_and(|first| first < id),
-        }
-    }
-
-    /// Whether `self` and `set` share an id.
-    pub(super) fn intersects(&self, set: &RoaringBitmap) -> bool {
-        match self {
-            Self::Inline { .. } => self.inline().iter().any(|id| set.contains(*id)),
-            // Series of one kind mostly arrive together, and arrays are compared id by id.
-            Self::Bitmap(bitmap) => bitmap.min() <= set.max() && set.min() <= bitmap.max() && !bitmap.is_disjoint(set),
-        }
+    /// The ids of all `lists`. Adding them one by one would copy the growing arrays of the result each time.
+    pub(super) fn union(lists: &[&Self]) -> RoaringBitmap {
+        let bitmaps = lists.iter().filter_map(|list| if let Self::Bitmap(ids) = list { Some(&**ids) } else { None });
+        let mut set: RoaringBitmap = bitmaps.union();
+        set.extend(lists.iter().flat_map(|list| list.inline()));
+        set
     }
 }
 

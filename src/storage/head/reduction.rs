@@ -5,10 +5,6 @@
 //! *Invariants:* the read gives the same result on a reduced part, on a whole part and on the head. So a node of an
 //! earlier release may ignore the request to reduce.
 
-use std::collections::BinaryHeap;
-
-use roaring::RoaringBitmap;
-
 use super::reader::{HeadReader, SERIES_WORK};
 use super::reduced::{ChunkSpan, Outline};
 use metrolith_model::time::DAY_MS;
@@ -55,26 +51,5 @@ impl HeadReader<'_> {
             }
             Ok(SERIES_WORK)
         })
-    }
-
-    /// The first `limit` of `ids` in label order. `admit` receives the bytes of about as many label sets.
-    pub(super) fn first_series<E>(
-        &mut self,
-        ids: &RoaringBitmap,
-        limit: usize,
-        mut admit: impl FnMut(usize) -> Result<(), E>,
-    ) -> Result<RoaringBitmap, E> {
-        let mut first = BinaryHeap::new();
-        self.for_each_series(ids, |head, _, series| {
-            let found = (head.labels_of(series), series.id);
-            if first.len() < limit {
-                admit(found.0.heap_bytes())?;
-                first.push(found);
-            } else if let Some(mut last) = first.peek_mut().filter(|last| found < **last) {
-                *last = found;
-            }
-            Ok(SERIES_WORK)
-        })?;
-        Ok(first.into_iter().map(|(_, id)| id).collect())
     }
 }

@@ -151,6 +151,12 @@ impl SeriesGroup {
     }
 
     pub(crate) fn labels(&self, row: u32) -> Labels {
+        Labels::from_sorted(self.pairs(row).iter().copied())
+    }
+
+    /// The names and values of a series, in order of name.
+    #[inline]
+    pub(super) fn pairs(&self, row: u32) -> SmallVec<(&str, &str), 32> {
         let mut pairs = SmallVec::<(&str, &str), 32>::new();
         let mut others = self.names.list(row).map(|at| (self.names.text(at), self.values.text(at))).peekable();
         for (name, column) in &self.promoted {
@@ -162,7 +168,8 @@ impl SeriesGroup {
                 pairs.push((name, value));
             }
         }
-        Labels::from_sorted(pairs.iter().copied().chain(others))
+        pairs.extend(others);
+        pairs
     }
 
     /// From the first to the last timestamp of a series.

@@ -23,9 +23,8 @@ use crate::block::Result;
 use crate::block::parquet::columns::{Column, ColumnReader, Integers, Texts};
 use crate::block::write::index_encoder::GROUP_ROWS;
 use crate::block::write::postings_writer::{HEADER_KEY, LabelPair, PostingsHeader};
-use metrolith_model::Matcher;
 use metrolith_model::regexp::Pattern;
-use metrolith_model::work_limit;
+use metrolith_model::{MatchOp, Matcher, work_limit};
 
 /// A matcher is cheap if it needs at most this many row groups of each segment.
 const CHEAP_GROUPS: usize = 2;
@@ -34,7 +33,7 @@ const CHEAP_GROUPS: usize = 2;
 const SERIES_GROUP_COST: usize = 2;
 
 /// Row groups that one matcher fetches at once.
-const GROUPS_PER_FETCH: usize = 64;
+pub(super) const GROUPS_PER_FETCH: usize = 64;
 
 pub(super) struct Postings<'a> {
     file: &'a OpenFile,
@@ -55,19 +54,54 @@ impl<'a> Postings<'a> {
         self.header.names.iter().map(String::as_str)
     }
 
-    /// Calls `each` at least once with every value of the label `name`.
-    pub(super) async fn values(&self, name: &str, each: &(dyn Fn(&str) -> Result<()> + Sync)) -> Result<()> {
-        let (mut groups, search) = (Vec::new(), ValueSearch::all(name));
-        for group in self.groups_of(&search) {
-            // The header tells the value of a row group that lies inside one long list.
-            match self.bounds(group) {
-                Some([first, last]) if first == last => each(&first.1)?,
-                _ => groups.push(group),
-            }
+    /// The row groups that may hold the texts of `search`. Each comes with its text if the header shows that it has
+    /// only one.
+    pub(super) fn groups_with(&self, search: &TextSearch<'_>) -> Vec<(usize, Option<&str>)> {
+        let bounds = Vec::from_iter(self.header.segments.iter().flatten());
+        let only_text = |group: usize| match (bounds[group], &search.0) {
+            ([first, last], Some(_)) => (first == last).then_some(first.1.as_str()),
+            ([first, last], None) => (first.0 == last.0).then_some(first.0.as_str()),
+        };
+        let groups = search.0.as_ref().map_or_else(|| (0..bounds.len()).collect(), |values| self.groups_of(values));
+        groups.into_iter().map(|group| (group, only_text(group))).collect()
+    }
+
+    /// At most [`GROUPS_PER_FETCH`] row groups, in any order.
+    pub(super) async fn read(&self, groups: &[usize]) -> Result<Vec<Arc<PostingsGroup>>> {
+        let mut found = Vec::new();
+        let mut keep = |group: &Arc<PostingsGroup>| -> Result<()> {
+            found.push(Arc::clone(group));
+            Ok(())
+        };
+        self.visit(groups, false, &mut keep).await?;
+        Ok(found)
+    }
+
+    /// Whether decoding the series `ids` costs less than reading so many row groups and the series of `matchers`.
+    pub(super) fn prefers_series(&self, ids: &IdRuns, groups: usize, matchers: &[Matcher]) -> bool {
+        let of_matchers: usize = matchers.iter().map(|m| self.groups_of(&ValueSearch::of(&listed(m))).len()).sum();
+        SERIES_GROUP_COST * ids.groups(GROUP_ROWS as u32) <= groups + of_matchers
+    }
+
+    /// Exactly the series that match.
+    pub(super) async fn matching(&self, matchers: &[Matcher]) -> Result<Arc<IdRuns>> {
+        let key = || self.file.key(1).with_matchers(matchers);
+        if let Some(found) = self.file.cache().get(key()) {
+            return Ok(found);
         }
-        let mut pass =
-            |group: &PostingsGroup| group.rows_of(&search).into_iter().try_for_each(|row| each(group.value(row)));
-        self.visit(&groups, false, &mut pass).await
+        let read = async |m: &Matcher| -> Result<IdRuns> {
+            let matcher = &listed(m);
+            let search = ValueSearch::of(matcher);
+            let groups = self.groups_of(&search);
+            let found = self.series_of(&PostingsRead { matcher, search, cost: groups.len(), groups }).await?;
+            Ok(if matcher.op == m.op { found } else { found.complement(self.series_count) })
+        };
+        let reads: Vec<_> = matchers.iter().map(read).collect();
+        let all = IdRuns::all(self.series_count);
+        let found = try_join_all(reads).await?.iter().fold(all, |found, series| found.intersection(series));
+        // A cancelled regex matcher returns unreliable matches.
+        let is_cancelled = matchers.iter().any(Matcher::is_cancelled);
+        Ok(if is_cancelled { Arc::new(found) } else { self.file.cache().insert(key(), found) })
     }
 
     /// Puts all row groups into the cache.
@@ -110,7 +144,7 @@ impl<'a> Postings<'a> {
             let without = self.series_without(read.search.name).await?;
             found.extend(without.within(0..self.series_count));
         }
-        let mut add = |group: &PostingsGroup| -> Result<()> {
+        let mut add = |group: &Arc<PostingsGroup>| -> Result<()> {
             for row in group.rows_of(&read.search) {
                 if !read.search.are_prefixes || read.matcher.matches(group.value(row)) {
                     found.extend_from_slice(group.runs_of(row));
@@ -128,7 +162,7 @@ impl<'a> Postings<'a> {
             return Ok(found);
         }
         let (search, mut labelled) = (ValueSearch::all(name), Vec::<Range<u32>>::new());
-        let mut add = |group: &PostingsGroup| -> Result<()> {
+        let mut add = |group: &Arc<PostingsGroup>| -> Result<()> {
             group.rows_of(&search).into_iter().for_each(|row| labelled.extend_from_slice(group.runs_of(row)));
             Ok(())
         };
@@ -164,7 +198,7 @@ impl<'a> Postings<'a> {
         &self,
         groups: &[usize],
         has_excerpt: bool,
-        each: &mut (dyn FnMut(&PostingsGroup) -> Result<()> + Send),
+        each: &mut (dyn FnMut(&Arc<PostingsGroup>) -> Result<()> + Send),
     ) -> Result<()> {
         work_limit::spend(groups.len() * GROUP_ROWS);
         let (cache, mut missing) = (self.file.cache(), Vec::new());
@@ -182,13 +216,35 @@ impl<'a> Postings<'a> {
                 if !self.bounds(group).is_some_and(|bounds| rows.ascends_between(bounds)) {
                     return Err(file.corrupt(format!("the labels of row group {group} are out of order")));
                 }
-                each(&rows)?;
-                if !(has_excerpt && cache.prefers_excerpt(file.key(group))) {
-                    cache.insert(file.key(group), rows);
-                }
+                let is_kept = !(has_excerpt && cache.prefers_excerpt(file.key(group)));
+                each(&if is_kept { cache.insert(file.key(group), rows) } else { Arc::new(rows) })?;
             }
         }
         Ok(())
+    }
+}
+
+/// `matcher`, or its opposite if it accepts an absent label, which no row lists.
+fn listed(matcher: &Matcher) -> Matcher {
+    let mut listed = matcher.clone();
+    listed.op = match matcher.op {
+        op if !matcher.matches_empty() => op,
+        MatchOp::Equal => MatchOp::NotEqual,
+        MatchOp::NotEqual => MatchOp::Equal,
+        MatchOp::Regex => MatchOp::NotRegex,
+        MatchOp::NotRegex => MatchOp::Regex,
+    };
+    listed
+}
+
+/// The texts of a look-up: some values of one label, or all label names.
+pub(super) struct TextSearch<'a>(Option<ValueSearch<'a>>);
+
+impl<'a> TextSearch<'a> {
+    /// `filters` are matchers of `label`. The search may find values that they reject.
+    pub(super) fn new(label: Option<&'a str>, filters: &[&'a Matcher]) -> Self {
+        let narrowest = filters.iter().map(|m| ValueSearch::of(m)).min_by_key(|it| (it.are_prefixes, it.keys == [""]));
+        Self(narrowest.or(label.map(ValueSearch::all)))
     }
 }
 
@@ -261,7 +317,7 @@ impl Piece for PostingsHeader {
 }
 
 /// A decoded row group.
-struct PostingsGroup {
+pub(super) struct PostingsGroup {
     names: Column<Texts>,
     values: Column<Texts>,
     runs: Vec<Range<u32>>,
@@ -303,6 +359,16 @@ impl PostingsGroup {
 
     fn runs_of(&self, row: &PostingsRow) -> &[Range<u32>] {
         &self.runs[row.runs.clone()]
+    }
+
+    /// The texts of `search`, each with runs of its series in any order. A text may repeat.
+    pub(super) fn texts(&self, search: &TextSearch<'_>) -> Vec<(&str, &[Range<u32>])> {
+        if let Some(values) = &search.0 {
+            return self.rows_of(values).into_iter().map(|row| (self.value(row), self.runs_of(row))).collect();
+        }
+        let by_name = self.rows.chunk_by(|a, b| self.names.cells[a.number] == self.names.cells[b.number]);
+        let ends = by_name.map(|rows| (&rows[0], &rows[rows.len() - 1]));
+        ends.map(|(first, last)| (self.names.text(first.number), &self.runs[first.runs.start..last.runs.end])).collect()
     }
 
     fn rows_of(&self, search: &ValueSearch<'_>) -> Vec<&PostingsRow> {

@@ -25,7 +25,8 @@ use crate::block::write::encoding;
 use crate::block::write::postings_writer::{self, HEADER_KEY, PostingsLimits, PostingsWriter};
 use crate::block::write::spool::Scratch;
 use crate::block::{
-    BlockFooters, BlockWriter, Error, PieceCache, SeriesInput, StoredFile, StoredKind, Version, WriterOptions, order,
+    BlockFooters, BlockWriter, Error, PieceCache, SeriesInput, StoredFile, StoredKind, TextLookup, Version,
+    WriterOptions, order,
 };
 use metrolith_model::matcher::{CancelCheck, all_match};
 use metrolith_model::{BlockName, Columns, Epoch, MatchOp, ShardId};
@@ -119,7 +120,30 @@ fn texts(block: &OpenBlock, label: Option<&str>, matchers: &[Matcher], range: Ti
         found.lock().insert(text.to_owned());
         Ok(())
     };
-    block_on(block.label_texts(label, (matchers, range), &|_| Ok(()), &add)).unwrap();
+    let lookup = TextLookup { label, matchers, range, is_known: &|text| found.lock().contains(text) };
+    block_on(block.label_texts(lookup, &|_| Ok(()), &add)).unwrap();
+    // So few series are mostly cheaper to decode than their postings, which must give the same.
+    if let Some((series, postings)) = block.series.as_deref().zip(block.postings.as_deref()) {
+        let expected = std::mem::take(&mut *found.lock());
+        let postings = Postings::new(postings, series.total_rows()).unwrap();
+        block_on(block.texts_of_postings(series, &postings, lookup, &add)).unwrap();
+        assert_eq!(*found.lock(), expected);
+    }
+    found.into_inner()
+}
+
+fn first_series(block: &OpenBlock, selection: (&[Matcher], TimeRange), limit: usize) -> BTreeSet<Labels> {
+    let found = Mutex::new(BTreeSet::new());
+    let add = |labels: Labels| -> Result<()> {
+        let mut found = found.lock();
+        found.insert(labels);
+        if found.len() > limit {
+            found.pop_last();
+        }
+        Ok(())
+    };
+    let last = || found.lock().iter().nth(limit - 1).cloned();
+    block_on(block.series_up_to(selection, (limit, &last), &add)).unwrap();
     found.into_inner()
 }
 
@@ -142,7 +166,8 @@ proptest! {
         matchers in prop::collection::vec(matcher(), 0..4),
         delete in prop::option::weighted(0.2, matcher()),
         range in select(vec![TimeRange::all(), TimeRange::new(0, 6), TimeRange::new(2, 3)]),
-        label in select(vec![None, Some("pod"), Some("tier"), Some("absent")]),
+        label in select(vec![None, Some("pod"), Some("tier"), Some("__name__"), Some("absent")]),
+        limit in 1..20usize,
     ) {
         let deleted = TimeRange::new(3, 9);
         let is_visible = |(id, labels): &(u32, &Labels)| {
@@ -162,6 +187,12 @@ proptest! {
             }
             assert_eq!(found.iter().map(|series| (series.id, &series.labels)).collect::<Vec<_>>(), expected);
             assert_eq!(texts(&block, label, &matchers, range), expected_texts);
+            let sorted = BTreeSet::from_iter(expected.iter().map(|(_, labels)| (*labels).clone()));
+            assert_eq!(first_series(&block, (&matchers, range), limit), sorted.into_iter().take(limit).collect());
+        }
+        if delete.is_none() {
+            // Without cached series, their times are decoded alone.
+            assert_eq!(texts(&open(&INDEXED), label, &matchers, range), expected_texts);
         }
     }
 }
@@ -235,6 +266,29 @@ fn a_pattern_is_tested_only_on_the_values_that_it_may_select() {
         assert_eq!(tests.load(Ordering::Relaxed), values + 2, "{pattern}");
         assert_eq!(candidates, scan(&SERIES, &matchers).len(), "{pattern}");
     }
+}
+
+#[test]
+fn the_values_of_a_part_of_the_time_need_no_labels_of_series() {
+    let block = open(&INDEXED);
+    assert_eq!(texts(&block, Some("__name__"), &[], TimeRange::new(2, 3)).len(), 3);
+    let file = block.series.as_deref().unwrap();
+    assert!([0, 1024].iter().all(|id| file.cache().get::<SeriesGroup>(file.key(*id)).is_none()));
+}
+
+#[test]
+fn the_first_series_are_found_among_those_of_the_first_metrics() {
+    let series = |n: usize, name| Labels::from_pairs([("__name__", format!("m{n:04}")), (name, "1".to_owned())]);
+    let mut all = Vec::from_iter((0..1100).map(|n| series(n, "zone")));
+    let block = open(&write(&all, Version::V2, 32));
+    assert_eq!(first_series(&block, (&[], TimeRange::all()), 2), all[..2].iter().cloned().collect());
+    let file = block.series.as_deref().unwrap();
+    assert!(file.cache().get::<SeriesGroup>(file.key(1024)).is_none());
+
+    // This name sorts before that of the metric.
+    all[1099] = series(1099, "Zone");
+    let found = first_series(&open(&write(&all, Version::V2, 32)), (&[], TimeRange::all()), 2);
+    assert_eq!(found, [&all[1099], &all[0]].into_iter().cloned().collect());
 }
 
 #[test]
