@@ -5,18 +5,16 @@
 //! if the client disconnects or is too slow, or if the query is cancelled. Encoding and compressing it is
 //! work of the query, which takes turns with that of others.
 //!
-//! *Not here:* the content (`query::json`), clients that read nothing at all (`api::http::server`).
+//! *Not here:* the content (`query::json`), compression (`compression`), clients that read nothing at all
+//! (`api::http::server`).
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, BodyDataStream, Bytes};
-use axum::extract::Request;
-use axum::http::header;
-use axum::middleware::Next;
+use axum::body::{Body, Bytes};
 use axum::response::Response;
-use futures::{FutureExt, Stream, StreamExt, stream};
+use futures::{FutureExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -28,14 +26,6 @@ use metrolith_query::{ActiveQuery, Claim};
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum average read rate of a client, after a grace period of [`CHUNK_TIMEOUT`].
 const MIN_BYTES_PER_SECOND: u64 = 16 << 10;
-
-/// Builds a body from `stream`, fused because the compression layer polls it again after its end.
-pub(super) fn streamed<E>(stream: impl Stream<Item = Result<Bytes, E>> + Send + 'static) -> Body
-where
-    E: Into<Box<dyn std::error::Error + Send + Sync>> + 'static,
-{
-    Body::from_stream(stream.fuse())
-}
 
 /// Builds a streamed response, or one with a known length if it fits in one chunk. `query` stays active while the body
 /// is streamed, and its [`Claim`] becomes an extension of the response.
@@ -65,33 +55,8 @@ pub(super) async fn compute<T: Send + 'static>(
     }
 }
 
-/// Middleware outside the compression layer, which compresses on whichever thread reads its body.
-pub(super) async fn compress_in_turns(request: Request, next: Next) -> Response {
-    let mut response = next.run(request).await;
-    let claim = response.extensions_mut().remove::<Claim>();
-    let Some(claim) = claim.filter(|_| response.headers().contains_key(header::CONTENT_ENCODING)) else {
-        return response;
-    };
-    let next_chunk = async |mut frames: stream::Fuse<BodyDataStream>| {
-        let mut chunk = Vec::new();
-        // Answers shrink to about a tenth, and a turn must be short.
-        while chunk.len() < BODY_CHUNK_BYTES / 4
-            && let Some(frame) = frames.next().await
-        {
-            chunk.extend_from_slice(&frame.map_err(io::Error::other)?);
-        }
-        Ok::<_, io::Error>((!chunk.is_empty()).then(|| (Bytes::from(chunk), frames)))
-    };
-    response.map(|body| {
-        streamed(stream::try_unfold(body.into_data_stream().fuse(), move |frames| {
-            let claim = claim.clone();
-            async move { claim.compute(next_chunk(frames).boxed()).await? }
-        }))
-    })
-}
-
 fn received(receiver: mpsc::Receiver<BodyMessage>) -> Body {
-    streamed(stream::unfold(receiver, |mut receiver| async move {
+    Body::from_stream(stream::unfold(receiver, |mut receiver| async move {
         match receiver.recv().await {
             Some(BodyMessage::Chunk(chunk)) => Some((Ok(chunk), receiver)),
             Some(BodyMessage::End) => None,
@@ -163,51 +128,7 @@ async fn send(
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
-
-    use axum::Router;
-    use axum::routing::get;
-    use tower::ServiceExt;
-    use tower_http::compression::CompressionLayer;
-
     use super::*;
-
-    /// Fetches a list of `count` numbers with `encoding`; returns the decoded body and its size on the wire.
-    async fn fetch_list(count: u32, encoding: &str) -> (Vec<u8>, usize) {
-        let write = |out: &mut Vec<u8>, n: u32| out.extend_from_slice(format!("{n:09}").as_bytes());
-        let routes = Router::new()
-            .route("/", get(move || async move { response_of(JsonList::new(0..count, write), None) }))
-            .layer(CompressionLayer::new());
-        let request = Request::get("/").header(header::ACCEPT_ENCODING, encoding).body(Body::empty()).unwrap();
-        let response = routes.oneshot(request).await.unwrap();
-        let content_encoding = response.headers().get(header::CONTENT_ENCODING).map(|v| v.to_str().unwrap().to_owned());
-        assert_eq!(content_encoding.as_deref().unwrap_or("identity"), encoding);
-        let encoded = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
-        let mut decoded = Vec::new();
-        match encoding {
-            "gzip" => flate2::read::GzDecoder::new(&encoded[..]).read_to_end(&mut decoded).unwrap(),
-            "deflate" => flate2::read::ZlibDecoder::new(&encoded[..]).read_to_end(&mut decoded).unwrap(),
-            "zstd" => zstd::stream::read::Decoder::new(&encoded[..]).unwrap().read_to_end(&mut decoded).unwrap(),
-            _ => (&encoded[..]).read_to_end(&mut decoded).unwrap(),
-        };
-        (decoded, encoded.len())
-    }
-
-    #[tokio::test]
-    async fn responses_of_any_size_are_complete_in_every_encoding() {
-        let numbers_per_chunk = (BODY_CHUNK_BYTES / 10) as u32;
-        for numbers in
-            [10, numbers_per_chunk - 1, numbers_per_chunk, numbers_per_chunk + 1, 2 * numbers_per_chunk, 1_000_000]
-        {
-            let (plain, _) = fetch_list(numbers, "identity").await;
-            assert_eq!(plain.len(), numbers as usize * 10 + 1);
-            for encoding in ["gzip", "deflate", "zstd"] {
-                let (decoded, wire_bytes) = fetch_list(numbers, encoding).await;
-                assert!(decoded == plain, "{numbers} numbers as {encoding}");
-                assert!(wire_bytes < plain.len(), "{numbers} numbers as {encoding} took {wire_bytes} bytes");
-            }
-        }
-    }
 
     #[tokio::test]
     async fn a_long_list_is_chunked_and_complete() {

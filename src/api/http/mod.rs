@@ -8,7 +8,7 @@
 //! 1. `server` accepts the connection, and `access` authenticates the request.
 //! 2. Middleware checks the path, origin and role, and `audit` logs a change.
 //! 3. The handler extracts tenant and parameters and calls `ingest`, `query`, `alerting` or `meta`.
-//! 4. `reply` and `body` encode and stream the response.
+//! 4. `reply` and `body` encode and stream the response, and `compression` compresses it.
 //!
 //! *Invariants:* each folder lists its routes, and this file says who may call them. The read API is served under
 //! `/api/v1`, `/prometheus/api/v1` (Mimir) and `/api/prom/api/v1` (Cortex).
@@ -21,9 +21,9 @@ mod alertmanager;
 mod app;
 mod audit;
 mod body;
+mod compression;
 mod cors;
 mod form;
-mod gzip;
 mod handler;
 mod host_names;
 mod listing;
@@ -62,8 +62,6 @@ use axum::routing::{any, get, post};
 use axum::{Extension, Router};
 use reply::{ApiError, ErrorType};
 use tower::util::MapRequestLayer;
-use tower_http::CompressionLevel;
-use tower_http::compression::CompressionLayer;
 
 use self::handler::boxed;
 use self::query::{federate, graph};
@@ -105,8 +103,7 @@ pub fn router(app: App) -> Router {
         .route("/federate", get(boxed(federate::federate)))
         .route("/prometheus/federate", get(boxed(federate::federate)))
         .layer(from_fn_with_state(Arc::clone(&app), restriction::as_reader))
-        .layer(fast_compression())
-        .layer(from_fn(body::compress_in_turns))
+        .layer(from_fn(compression::compress))
         .layer((patterns.clone(), from_fn(access::require_read)));
     let as_reader = from_fn_with_state(Arc::clone(&app), restriction::as_reader);
     let reading = (patterns.clone(), from_fn(access::require_read), as_reader);
@@ -178,12 +175,6 @@ fn unless_read_only(app: &App, routes: Router<App>) -> Router<App> {
     if app.config.read_only { routes.route_layer(from_fn(refuse)) } else { routes }
 }
 
-/// Level 1 of gzip, deflate and zstd. At gzip's default level, compressing an answer costs more than computing it.
-fn fast_compression() -> CompressionLayer {
-    CompressionLayer::new().quality(CompressionLevel::Fastest)
-}
-
-/// The web UI. Browsers cache its files, so they are worth the default level of compression.
 fn ui_routes() -> Router<App> {
     Router::new()
         .route("/ui", get(boxed(ui::root)))
@@ -191,7 +182,7 @@ fn ui_routes() -> Router<App> {
         .route("/ui/{screen}", get(boxed(ui::page)))
         .route("/ui/{screen}/", get(boxed(ui::without_trailing_slash)))
         .route("/ui/a/{hash}/{*path}", get(boxed(ui::asset)))
-        .layer(CompressionLayer::new())
+        .layer(from_fn(compression::compress))
         .layer(from_fn(access::require_read))
         .layer(from_fn(ui::explain_missing_role))
 }
@@ -209,9 +200,7 @@ fn read_routes(app: &App) -> Router<App> {
         // Outermost first. Each call of `layer` adds a box that clones all layers inside it, in every request.
         .layer((
             from_fn_with_state(cors::Readers::of(app), cors::cors),
-            from_fn(body::compress_in_turns),
-            fast_compression(),
-            from_fn(gzip::compress_whole),
+            from_fn(compression::compress),
             DefaultBodyLimit::max(MAX_FORM_BYTES),
             from_fn_with_state(Arc::clone(app), restriction::as_reader),
         ))

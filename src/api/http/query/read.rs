@@ -5,7 +5,7 @@
 //!
 //! *Not here:* reading and encoding (`query::lookups::read`).
 
-use axum::body::Bytes;
+use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
@@ -14,7 +14,7 @@ use prost::Message;
 
 use super::{blocked, external_labels};
 use crate::http::app::App;
-use crate::http::body::{response_of, streamed};
+use crate::http::body::response_of;
 use crate::http::params::Params;
 use crate::http::reply::{ApiError, read_error};
 use crate::http::restriction::AsReader;
@@ -123,7 +123,7 @@ async fn chunks(
         };
         Some((frame, (None, frames)))
     });
-    let mut response = Response::new(streamed(rest));
+    let mut response = Response::new(Body::from_stream(rest));
     response.headers_mut().insert(header::CONTENT_TYPE, CHUNKS_TYPE);
     Ok(response)
 }
