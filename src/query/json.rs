@@ -269,16 +269,43 @@ pub fn push_time(out: &mut Vec<u8>, ms: i64) {
 
 /// Appends a label set as an object. Unlike `reply::html_safe`, this does not escape HTML characters.
 pub fn push_labels(out: &mut Vec<u8>, labels: &Labels) {
+    // Hardly any label needs an escape, and one check of the whole object is faster than one of each text.
+    let start = out.len();
+    let texts = push_object(out, labels, |out, text| {
+        out.push(b'"');
+        out.extend_from_slice(text.as_bytes());
+        out.push(b'"');
+    });
+    if count_escaped(&out[start..]) != 2 * texts {
+        out.truncate(start);
+        push_object(out, labels, push_string);
+    }
+}
+
+/// Returns the number of names and values.
+fn push_object(out: &mut Vec<u8>, labels: &Labels, push_text: impl Fn(&mut Vec<u8>, &str)) -> usize {
+    let mut texts = 0;
     out.push(b'{');
-    for (i, (name, value)) in labels.iter().enumerate() {
-        if i > 0 {
+    for (name, value) in labels.iter() {
+        if texts > 0 {
             out.push(b',');
         }
-        push_string(out, name);
+        push_text(out, name);
         out.push(b':');
-        push_string(out, value);
+        push_text(out, value);
+        texts += 2;
     }
     out.push(b'}');
+    texts
+}
+
+/// Counts the quotes, backslashes and control characters, which a JSON string has to escape.
+pub fn count_escaped(bytes: &[u8]) -> usize {
+    // A sum of bytes compiles to vector instructions.
+    let count = |part: &[u8]| {
+        part.iter().fold(0u8, |sum, b| sum.wrapping_add(u8::from((*b < b' ') | (*b == b'"') | (*b == b'\\'))))
+    };
+    bytes.chunks(224).map(|part| usize::from(count(part))).sum()
 }
 
 fn push_string(out: &mut Vec<u8>, text: &str) {
@@ -320,6 +347,17 @@ mod tests {
             let (v, mut out) = ((mantissa >> shift) as f64 * 2f64.powi(exponent), Vec::new());
             push_number(&mut out, v);
             prop_assert_eq!(String::from_utf8(out).unwrap(), format_json(v));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn labels_are_escaped_as_by_serde(
+            pairs in prop::collection::btree_map("[a\"é]{1,3}", "x{1,300}|[x\"\\\\\n\u{1f}]|\"{250,260}", 0..4),
+        ) {
+            let mut out = b"\"".to_vec();
+            push_labels(&mut out, &Labels::from_pairs(&pairs));
+            prop_assert_eq!(&out[1..], serde_json::to_vec(&pairs).unwrap());
         }
     }
 

@@ -4,7 +4,6 @@
 //!
 //! *Not here:* encoding the response (`api::http::query::federate`).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::external::outgoing;
@@ -46,7 +45,7 @@ impl Queries {
         let selection = SampleSelection::newest(TimeRange::new(start, now));
         self.job(reader, job, None, move |querier, active, runtime| {
             let source = querier.source(active);
-            let mut found: BTreeMap<(String, Labels), NewestSample> = BTreeMap::new();
+            let mut found: Vec<NewestSample> = Vec::new();
             let mut columns = Columns::default();
             let mut charges = BatchedCharge::new(&active.budget);
             // Unlike a look-up, federation without a selector finds nothing.
@@ -55,21 +54,19 @@ impl Queries {
             for matchers in distinct {
                 let set = runtime.wait_for(source.select(&SelectRequest { matchers, sight: selection }))?;
                 active.record_cost(|s| s.series += set.series.len() as u64);
+                let known = found.len();
+                found.reserve_exact(set.series.len());
                 for mut series in set.series {
                     let Some((t, sample)) = last_sample(series.cursor.as_mut(), &mut columns)? else { continue };
                     let labels = outgoing(series.labels, &external);
-                    // The map holds the labels in both its key and its value.
-                    charges.charge((2 * size_of::<NewestSample>() + 2 * labels.heap_bytes()) as u64)?;
-                    active.record_cost(|s| s.samples += 1);
-                    let key = (labels.metric().to_owned(), labels.clone());
-                    // External labels can make two series equal.
-                    if external.is_empty() || found.get(&key).is_none_or(|equal| equal.t < t) {
-                        found.insert(key, NewestSample { labels, t, sample });
-                    }
+                    // Sorting takes a copy of the list.
+                    charges.charge((2 * size_of::<NewestSample>() + labels.heap_bytes()) as u64)?;
+                    found.push(NewestSample { labels, t, sample });
                 }
+                active.record_cost(|s| s.samples += (found.len() - known) as u64);
+                keep_newest(&mut found);
             }
             drop(charges);
-            let found: Vec<NewestSample> = found.into_values().collect();
             active
                 .budget
                 .set_held(found.iter().map(|n| (size_of::<NewestSample>() + n.labels.heap_bytes()) as u64).sum());
@@ -77,6 +74,16 @@ impl Queries {
         })
         .await
     }
+}
+
+/// Sorts the samples, and keeps one of each series. Selectors can overlap, and external labels can make two series equal.
+fn keep_newest(found: &mut Vec<NewestSample>) {
+    // Each selector's series are nearly in this order, and the stable sort merges such runs.
+    found.sort_by(|a, b| {
+        let by_labels = a.labels.metric().cmp(b.labels.metric()).then_with(|| a.labels.cmp(&b.labels));
+        by_labels.then(b.t.cmp(&a.t))
+    });
+    found.dedup_by(|later, kept| later.labels == kept.labels);
 }
 
 fn last_sample(cursor: &mut dyn SampleCursor, columns: &mut Columns) -> Result<Option<(i64, Sample)>, Error> {

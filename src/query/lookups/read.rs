@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use prost::encoding::{encode_varint, message};
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, message};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -22,6 +22,7 @@ use crate::chunked::BODY_CHUNK_BYTES;
 use crate::evaluation::resolution::Resolution;
 use crate::frontend::{Queries, check_length};
 use crate::jobs::active::{ActiveQuery, JobOutput, QueryJob};
+use crate::jobs::budget::ChargeGuard;
 use crate::jobs::origin::{Origin, with_origin};
 use crate::reader::Reader;
 use crate::storage::rollups::EXPIRED_WARNING;
@@ -35,6 +36,8 @@ use metrolith_promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
 
 /// Maximum samples per query in a `SAMPLES` (not chunked) response.
 const MAX_SAMPLES: u64 = 50_000_000;
+/// The longest field that holds a float sample.
+const MAX_SAMPLE_BYTES: usize = 22;
 /// A frame is sent once its chunks reach this size.
 const FRAME_BYTES: usize = 1 << 20;
 /// Groups of frames that are buffered for the client.
@@ -105,7 +108,7 @@ impl Queries {
                 for (index, query) in queries.into_iter().enumerate() {
                     let found = select(&source, query, &external, active, runtime)?;
                     send_chunks(found, (index as i64, has_starts), active, &mut |frame| {
-                        pending.extend_from_slice(&frame);
+                        frame.drain_into(&mut pending);
                         if pending.len() < BODY_CHUNK_BYTES {
                             return Ok(());
                         }
@@ -176,67 +179,52 @@ fn for_each_sample(
     Ok(())
 }
 
-/// Encodes a `QueryResult`. A series' samples are charged while they are collected and released once encoded.
+/// Encodes a `QueryResult`. Each series is encoded in a buffer and then copied, and both are charged before they grow.
 fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Error> {
     let (mut out, mut columns, mut sample_count) = (Vec::new(), Columns::default(), 0);
+    let (mut encoded, mut buffer_charge) = (Vec::new(), ChargeGuard::new(&active.budget));
     for mut series in found.series {
-        let mut encoded_series = wire::TimeSeries { labels: labels_of(&series.labels), ..wire::TimeSeries::default() };
-        let mut charged_bytes = 0;
+        encoded.clear();
+        push_labels(&series.labels, &mut encoded);
+        let labels_end = encoded.len();
         for_each_sample(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
             sample_count += 1;
             if sample_count > MAX_SAMPLES {
                 return Err(Error::new(Kind::Invalid, format!("exceeded sample limit ({MAX_SAMPLES})")));
             }
-            let timestamp = columns.timestamps[i];
+            let (timestamp, value) = (columns.timestamps[i], columns.values[i]);
+            let histogram = histogram.map(|h| histogram_of(timestamp, h));
+            let bytes = MAX_SAMPLE_BYTES + histogram.as_ref().map_or(0, Message::encoded_len);
+            if encoded.capacity() - encoded.len() < bytes {
+                let more = bytes.max(encoded.len());
+                buffer_charge.charge(more as u64)?;
+                encoded.reserve_exact(more);
+            }
             match histogram {
-                Some(h) => {
-                    let bytes = (2 * size_of::<wire::Histogram>() + h.heap_bytes()) as u64;
-                    active.budget.charge(bytes)?;
-                    charged_bytes += bytes;
-                    encoded_series.histograms.push(histogram_of(timestamp, h));
-                }
-                None => {
-                    if encoded_series.samples.len() == encoded_series.samples.capacity() {
-                        // The `Vec` doubles, and both allocations exist while it grows.
-                        let bytes = (size_of::<wire::Sample>() * (2 * encoded_series.samples.len()).max(4)) as u64;
-                        active.budget.charge(bytes)?;
-                        charged_bytes += bytes;
-                    }
-                    encoded_series.samples.push(wire::Sample { timestamp, value: columns.values[i] });
-                }
+                Some(histogram) => encode_signed(4, &histogram, (3, histogram.sum), &mut encoded),
+                None => encode_signed(2, &wire::Sample { timestamp, value }, (1, value), &mut encoded),
             }
             Ok(())
         })?;
-        if !encoded_series.samples.is_empty() || !encoded_series.histograms.is_empty() {
-            let bytes = encoded_series.encoded_len() as u64;
-            // The series is encoded and then copied, and the output buffer may double too.
-            active.budget.charge(3 * bytes)?;
-            encode_nested(1, &encode_series(&encoded_series, bytes as usize), &mut out);
-            active.budget.release(2 * bytes);
+        if encoded.len() > labels_end {
+            // The output buffer may double.
+            active.budget.charge(2 * encoded.len() as u64)?;
+            encode_nested(1, &encoded, &mut out);
+            active.budget.release(encoded.len() as u64);
         }
-        active.budget.release(charged_bytes);
     }
     Ok(out)
-}
-
-/// Like `encode_to_vec`, but keeps -0.
-fn encode_series(series: &wire::TimeSeries, capacity: usize) -> Vec<u8> {
-    let mut out = Vec::with_capacity(capacity);
-    message::encode_repeated(1, &series.labels, &mut out);
-    series.samples.iter().for_each(|sample| encode_signed(2, sample, (1, sample.value), &mut out));
-    series.histograms.iter().for_each(|histogram| encode_signed(4, histogram, (3, histogram.sum), &mut out));
-    out
 }
 
 fn send_chunks(
     found: SeriesSet,
     (query_index, has_starts): (i64, bool),
     active: &ActiveQuery,
-    send: &mut dyn FnMut(Bytes) -> Result<(), Error>,
+    send: &mut dyn FnMut(&mut ChunkFrame) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut columns = Columns::default();
+    let (mut columns, mut frame) = (Columns::default(), ChunkFrame { series: Vec::new(), labels_end: 0, query_index });
     for mut series in found.series {
-        let mut frame = ChunkFrame { labels: labels_of(&series.labels), chunks: Vec::new(), query_index };
+        frame.begin(&series.labels);
         let (mut encoder, mut starts) = (PrometheusEncoder::default(), Vec::new());
         for_each_sample(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
             let t = columns.timestamps[i];
@@ -247,8 +235,8 @@ fn send_chunks(
             if let Some(chunk) = full_chunk {
                 frame.push(chunk, &starts);
                 starts.clear();
-                if frame.chunks.len() >= FRAME_BYTES {
-                    send(frame.take())?;
+                if frame.series.len() - frame.labels_end >= FRAME_BYTES {
+                    send(&mut frame)?;
                 }
             }
             starts.extend(has_starts.then(|| columns.start(i)));
@@ -256,7 +244,7 @@ fn send_chunks(
         })?;
         if let Some(chunk) = encoder.finish() {
             frame.push(chunk, &starts);
-            send(frame.take())?;
+            send(&mut frame)?;
         }
     }
     Ok(())
@@ -280,36 +268,50 @@ fn send(
 
 /// Buffered chunks of one series.
 struct ChunkFrame {
-    labels: Vec<wire::Label>,
-    /// Encoded as fields of a `ChunkedSeries`.
-    chunks: Vec<u8>,
+    /// The fields of a `ChunkedSeries`: labels, then chunks.
+    series: Vec<u8>,
+    labels_end: usize,
     query_index: i64,
 }
 
 impl ChunkFrame {
-    fn push(&mut self, chunk: PrometheusChunk, starts: &[i64]) {
-        message::encode(2, &Chunk::new(chunk, starts), &mut self.chunks);
+    fn begin(&mut self, labels: &Labels) {
+        self.series.clear();
+        push_labels(labels, &mut self.series);
+        self.labels_end = self.series.len();
     }
 
-    /// Drains the frame and encodes it as length, CRC-32C and `ChunkedReadResponse`.
-    fn take(&mut self) -> Bytes {
-        let (mut series, mut encoded) = (Vec::new(), Vec::new());
-        message::encode_repeated(1, &self.labels, &mut series);
-        series.append(&mut self.chunks);
-        encode_nested(1, &series, &mut encoded);
-        encoded.extend(
-            wire::ChunkedReadResponse { chunked_series: Vec::new(), query_index: self.query_index }.encode_to_vec(),
-        );
-        let mut frame = Vec::with_capacity(encoded.len() + 16);
-        encode_varint(encoded.len() as u64, &mut frame);
-        frame.extend_from_slice(&crc32c::crc32c(&encoded).to_be_bytes());
-        frame.extend_from_slice(&encoded);
-        frame.into()
+    fn push(&mut self, chunk: PrometheusChunk, starts: &[i64]) {
+        message::encode(2, &Chunk::new(chunk, starts), &mut self.series);
+    }
+
+    /// Appends the frame as length, CRC-32C and `ChunkedReadResponse`, and keeps only its labels.
+    fn drain_into(&mut self, out: &mut Vec<u8>) {
+        let rest = wire::ChunkedReadResponse { chunked_series: Vec::new(), query_index: self.query_index };
+        encode_varint((nested_len(self.series.len()) + rest.encoded_len()) as u64, out);
+        let checksum_at = out.len();
+        out.extend_from_slice(&[0; 4]);
+        encode_nested(1, &self.series, out);
+        rest.encode_raw(out);
+        let (checksum, message) = out[checksum_at..].split_at_mut(4);
+        checksum.copy_from_slice(&crc32c::crc32c(message).to_be_bytes());
+        self.series.truncate(self.labels_end);
     }
 }
 
-fn labels_of(labels: &Labels) -> Vec<wire::Label> {
-    labels.iter().map(|(name, value)| wire::Label { name: name.to_owned(), value: value.to_owned() }).collect()
+/// Appends each label as a field of a `TimeSeries` or a `ChunkedSeries`.
+fn push_labels(labels: &Labels, out: &mut Vec<u8>) {
+    for (name, value) in labels.iter() {
+        encode_key(1, WireType::LengthDelimited, out);
+        encode_varint((nested_len(name.len()) + nested_len(value.len())) as u64, out);
+        encode_nested(1, name.as_bytes(), out);
+        encode_nested(2, value.as_bytes(), out);
+    }
+}
+
+/// The length of a field with a tag below 16 and this many bytes.
+fn nested_len(bytes: usize) -> usize {
+    1 + encoded_len_varint(bytes as u64) + bytes
 }
 
 pub fn histogram_of(timestamp: i64, h: &Histogram) -> wire::Histogram {

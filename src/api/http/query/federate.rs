@@ -10,7 +10,7 @@
 mod names;
 mod protobuf;
 
-use std::io::Write;
+use std::borrow::Cow;
 
 use self::names::{escape_legacy, exposed_labels};
 use axum::extract::State;
@@ -30,6 +30,7 @@ use metrolith_model::buckets::buckets;
 use metrolith_model::labels::{is_legacy_label_name, is_legacy_metric_name};
 use metrolith_model::number::format_g;
 use metrolith_promql::exec::column::Sample;
+use metrolith_query::json::{count_escaped, push_number};
 use metrolith_query::{JobOutput, NewestSample, QueryJob, QueryKind};
 
 /// `Accept` parameter of clients that support quoted UTF-8 names.
@@ -175,32 +176,50 @@ impl FederateText {
     }
 
     fn write_sample(&self, out: &mut Vec<u8>, newest: &NewestSample, suffix: &str, le: Option<&str>, v: f64) {
-        let labels = &newest.labels;
-        let is_quoted = self.allow_utf8 && !is_legacy_metric_name(labels.metric());
-        if !is_quoted {
-            self.write_metric_name(out, labels.metric(), suffix);
+        // Hardly any label needs an escape, and one check of the whole line is faster than one of each value.
+        let start = out.len();
+        let values = self.write_series(out, newest, (suffix, le), |out, text| out.extend_from_slice(text.as_bytes()));
+        if count_escaped(&out[start..]) != 2 * values {
+            out.truncate(start);
+            self.write_series(out, newest, (suffix, le), push_escaped);
         }
-        let mut separator = b'{';
-        let mut push_separator = |out: &mut Vec<u8>| out.push(std::mem::replace(&mut separator, b','));
+        out.push(b' ');
+        push_value(out, v);
+        out.push(b' ');
+        out.extend_from_slice(itoa::Buffer::new().format(newest.t).as_bytes());
+        out.push(b'\n');
+    }
+
+    /// Writes the name and the labels. Returns the number of label values.
+    fn write_series(
+        &self,
+        out: &mut Vec<u8>,
+        NewestSample { labels, .. }: &NewestSample,
+        (suffix, le): (&str, Option<&str>),
+        push_text: impl Fn(&mut Vec<u8>, &str),
+    ) -> usize {
+        let (metric, mut values) = (labels.metric(), 0);
+        let is_quoted = self.allow_utf8 && !is_legacy_metric_name(metric);
         if is_quoted {
-            push_separator(out);
-            self.write_metric_name(out, labels.metric(), suffix);
+            out.push(b'{');
         }
+        self.write_metric_name(out, metric, suffix);
+        // There is always at least `instance`.
         for (name, value) in exposed_labels(labels).chain(le.map(|le| ("le", le))) {
-            push_separator(out);
+            out.push(if is_quoted || values > 0 { b',' } else { b'{' });
             self.write_name(out, name, is_legacy_label_name(name));
             out.extend_from_slice(b"=\"");
-            push_escaped(out, value);
+            push_text(out, value);
             out.push(b'"');
+            values += 1;
         }
-        if separator == b',' {
-            out.push(b'}');
-        }
-        let _ = writeln!(out, " {} {}", format_g(v), newest.t);
+        out.push(b'}');
+        values
     }
 
     fn write_metric_name(&self, out: &mut Vec<u8>, name: &str, suffix: &str) {
-        self.write_name(out, &format!("{name}{suffix}"), is_legacy_metric_name(name));
+        let whole = if suffix.is_empty() { Cow::Borrowed(name) } else { Cow::Owned(format!("{name}{suffix}")) };
+        self.write_name(out, &whole, is_legacy_metric_name(name));
     }
 
     /// Writes a name. A non-legacy name is quoted if the client supports UTF-8, and escaped with `_` otherwise.
@@ -217,6 +236,28 @@ impl FederateText {
     }
 }
 
+/// Appends `format_g(v)`. The usual magnitudes take their digits from the faster writer of JSON.
+fn push_value(out: &mut Vec<u8>, v: f64) {
+    if v == 0.0 || (1e-4..1e6).contains(&v) {
+        return push_number(out, v);
+    }
+    if !(1e6..1e15).contains(&v) {
+        return out.extend_from_slice(format_g(v).as_bytes());
+    }
+    let start = out.len();
+    push_number(out, v);
+    let point = out[start..].iter().position(|b| *b == b'.');
+    let exponent = point.unwrap_or(out.len() - start) as u8 - 1;
+    if let Some(at) = point {
+        out.remove(start + at);
+    }
+    while out.pop_if(|b| *b == b'0').is_some() {}
+    if out.len() > start + 1 {
+        out.insert(start + 1, b'.');
+    }
+    out.extend_from_slice(&[b'e', b'+', b'0' + exponent / 10, b'0' + exponent % 10]);
+}
+
 fn push_escaped(out: &mut Vec<u8>, text: &str) {
     for b in text.bytes() {
         match b {
@@ -230,7 +271,37 @@ fn push_escaped(out: &mut Vec<u8>, text: &str) {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+    use metrolith_model::Labels;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(20_000))]
+        #[test]
+        fn values_have_the_digits_that_go_writes(mantissa in any::<i64>(), shift in 0..64, power in -8..8, bits in 0..30) {
+            for v in [(mantissa >> shift) as f64 * 10f64.powi(power), (mantissa >> shift) as f64 / 2f64.powi(bits)] {
+                let mut out = b"0".to_vec();
+                push_value(&mut out, v);
+                prop_assert_eq!(str::from_utf8(&out[1..]).unwrap(), format_g(v));
+            }
+        }
+    }
+
+    #[test]
+    fn names_and_values_are_escaped() {
+        for (metric, value, allow_utf8, expected) in [
+            ("m", "a\tb", false, "m{a=\"a\tb\",instance=\"\"} 1e+06 -7\n"),
+            ("m.x", "\"\n\\", false, concat!(r#"m_x{a="\"\n\\",instance=""} 1e+06 -7"#, "\n")),
+            ("m.x", "\"", true, concat!(r#"{"m.x",a="\"",instance=""} 1e+06 -7"#, "\n")),
+        ] {
+            let labels = Labels::from_pairs([("__name__", metric), ("a", value)]);
+            let (newest, mut out) = (NewestSample { labels, t: -7, sample: Sample::Float(1e6) }, Vec::new());
+            let text = FederateText { rest: Vec::new().into_iter(), family: None, allow_utf8 };
+            text.write_sample(&mut out, &newest, "", None, 1e6);
+            assert_eq!(String::from_utf8(out).unwrap(), expected);
+        }
+    }
 
     #[test]
     fn legacy_names_are_escaped_as_in_prometheus() {

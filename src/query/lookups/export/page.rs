@@ -26,6 +26,7 @@ use metrolith_model::error::{Error, Kind};
 use metrolith_model::labels::series_hash;
 use metrolith_model::time::DAY_MS;
 use metrolith_model::{BlockName, Labels, Matcher, TenantId, TimeRange};
+use metrolith_storage::block::ranks::arrange;
 use metrolith_storage::block::{
     BlockFooters, BlockWriter, OpenBlock, PieceCache, Scratch, SeriesInput, StoredFile, StoredKind, WriterOptions,
     order,
@@ -67,7 +68,9 @@ impl Querier {
             samples: None,
             exemplars: it.exemplars,
         }));
-        let admit = |series: &HeadSeries| budget.charge((series.bytes() + size_of::<Part>()) as u64);
+        let admit = |series: &HeadSeries| {
+            budget.charge((series.bytes() + 2 * size_of::<Part>() + size_of::<order::Key<'_>>()) as u64)
+        };
         let samples =
             |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.select_within(matchers, range.into(), admit);
         let (heads, blocks) = self.read(&local, query(HeadPartKind::Samples), budget, samples).await?;
@@ -89,14 +92,19 @@ impl Querier {
 }
 
 /// Sorts the parts of as many series `after` some labels as a page can have. If there are more, also returns the last.
-fn first_parts(mut parts: Vec<Part>, after: Option<&Labels>) -> (Vec<Part>, Option<Labels>) {
-    let by_labels = |a: &Part, b: &Part| order::compare(&a.labels, &b.labels);
-    parts.retain(|part| after.is_none_or(|after| order::compare(&part.labels, after).is_gt()));
-    let last =
-        (parts.len() > PAGE_SERIES).then(|| parts.select_nth_unstable_by(PAGE_SERIES, by_labels).1.labels.clone());
-    parts.retain(|part| last.as_ref().is_none_or(|last| order::compare(&part.labels, last).is_le()));
-    parts.sort_unstable_by(by_labels);
-    (parts, last)
+fn first_parts(parts: Vec<Part>, after: Option<&Labels>) -> (Vec<Part>, Option<Labels>) {
+    let after = after.map(order::Key::new);
+    let keys = parts.iter().map(|part| order::Key::new(&part.labels)).zip(0u32..);
+    let mut keys = Vec::from_iter(keys.filter(|(key, _)| after.as_ref().is_none_or(|after| key > after)));
+    let mut last = None;
+    if keys.len() > PAGE_SERIES {
+        let (key, at) = keys.select_nth_unstable(PAGE_SERIES).1.clone();
+        keys.retain(|(other, _)| *other <= key);
+        last = Some(parts[at as usize].labels.clone());
+    }
+    keys.sort_unstable();
+    let order = Vec::from_iter(keys.into_iter().map(|(_, at)| at));
+    (arrange(parts, &order), last)
 }
 
 impl SeriesPage {
