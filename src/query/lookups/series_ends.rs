@@ -66,7 +66,7 @@ impl BlockReaders {
     fn are_ends_worthwhile(&self, blocks: &[Arc<Block>], rows: usize) -> bool {
         let series =
             |block: &Arc<Block>| block.files.iter().find(|file| &*file.kind == "series").map_or(0, |file| file.rows);
-        let max_series = (self.cache.max_piece_bytes() / (size_of::<u64>() + 1)) as u64;
+        let max_series = (self.cache.max_piece_bytes() / (size_of::<u64>() + 2)) as u64;
         let total = blocks.iter().map(series).fold(0, u64::saturating_add);
         blocks.iter().all(|block| series(block) <= max_series)
             && total <= (2 * max_series).min(rows as u64 * MAX_SERIES_PER_ROW)

@@ -1,4 +1,4 @@
-//! The last timestamp of each series in a flush, in eight bytes a series.
+//! The last timestamp of each series in a flush, in nine bytes a series.
 //!
 //! *Invariants:* a series never ends too early. A collision of hashes, a rounded time or a later delete only make it
 //! seem longer. The ends are a local cache: snapshots do not include them.
@@ -22,19 +22,33 @@ pub struct SeriesEnds {
     range: TimeRange,
     /// Sorted.
     keys: Vec<u64>,
+    /// A Bloom filter of the hashes, with a byte for each. A row is tested against every block of an ended epoch, though
+    /// at most one of a window has its series. This rules out the others with one load each.
+    filter: Vec<u64>,
 }
 
 impl SeriesEnds {
     /// `series` has the hash and the last timestamp of each.
     pub fn new(range: TimeRange, series: Vec<(u64, i64)>) -> Self {
-        let mut ends = Self { range, keys: Vec::new() };
+        let mut ends = Self { range, keys: Vec::new(), filter: vec![0; series.len() / size_of::<u64>() + 1] };
+        for (hash, _) in &series {
+            let (word, bits) = ends.filter_bits(*hash);
+            ends.filter[word] |= bits;
+        }
         ends.keys = series.iter().map(|(hash, end)| ends.key(*hash, *end)).collect();
         ends.keys.sort_unstable();
         ends
     }
 
     pub fn bytes(&self) -> usize {
-        self.keys.capacity() * size_of::<u64>()
+        (self.keys.capacity() + self.filter.capacity()) * size_of::<u64>()
+    }
+
+    /// Uses the low bits of the hash, because the high ones may be those of one shard.
+    #[inline]
+    fn filter_bits(&self, hash: u64) -> (usize, u64) {
+        let word = (u128::from(hash << TIME_BITS) * self.filter.len() as u128) >> 64;
+        (word as usize, 1 << (hash & 63) | 1 << (hash >> 6 & 63) | 1 << (hash >> 12 & 63))
     }
 
     fn key(&self, hash: u64, t: i64) -> u64 {
@@ -44,8 +58,14 @@ impl SeriesEnds {
     }
 
     /// Whether the series may have a sample at or after `t`.
+    #[inline]
     pub fn reaches(&self, hash: u64, t: i64) -> bool {
-        let (key, len) = (self.key(hash, t), self.keys.len());
+        let (word, bits) = self.filter_bits(hash);
+        self.filter[word] & bits == bits && self.has_key_from(self.key(hash, t))
+    }
+
+    fn has_key_from(&self, key: u64) -> bool {
+        let len = self.keys.len();
         // Hashes are spread evenly, so two guesses come within a few cache lines.
         let share = |key: u64| ((u128::from(key) * len as u128) >> 64) as usize;
         let Some(guessed) = self.keys.get(share(key)) else { return false };
