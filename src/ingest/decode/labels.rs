@@ -36,8 +36,9 @@ pub(super) struct LabelWriter {
     last_prefix: u64,
     last_name: Range<usize>,
     rejection: Option<Reason>,
-    /// Scratch space for sorting: the ranges of names and values in `out`. The sorted set goes into `sorted_out`.
-    ranges: Vec<(Range<usize>, Range<usize>)>,
+    /// Scratch space for sorting: the [`prefix`] of each name, and the range of its label in `out`. The sorted set goes
+    /// into `sorted_out`.
+    ranges: Vec<(u64, Range<usize>)>,
     sorted_out: Vec<u8>,
 }
 
@@ -157,32 +158,34 @@ impl LabelWriter {
         }
         if !self.is_sorted {
             self.sort()?;
-            return std::str::from_utf8(&self.sorted_out).map_err(|_| Reason::LabelInvalid);
+            return std::str::from_utf8(&self.sorted_out[..self.len]).map_err(|_| Reason::LabelInvalid);
         }
         std::str::from_utf8(&self.out[..self.len]).map_err(|_| Reason::LabelInvalid)
     }
 
-    #[cold]
+    /// vmagent does not sort labels by default.
     fn sort(&mut self) -> Result<(), Reason> {
-        let out = &self.out[..self.len];
+        let out = &self.out[..];
         self.ranges.clear();
         let mut at = 0;
-        while at < out.len() {
+        while at < self.len {
             let name = string_range(out, at);
-            let value = string_range(out, name.end);
-            at = value.end;
-            self.ranges.push((name, value));
+            let end = string_range(out, name.end).end;
+            self.ranges.push((prefix(out, name.start, name.len()), at..end));
+            at = end;
         }
-        self.ranges.sort_unstable_by(|a, b| out[a.0.clone()].cmp(&out[b.0.clone()]));
-        if self.ranges.windows(2).any(|w| out[w[0].0.clone()] == out[w[1].0.clone()]) {
+        let name = |label: &Range<usize>| &out[string_range(out, label.start)];
+        let compare =
+            |a: &(u64, Range<usize>), b: &(u64, Range<usize>)| a.0.cmp(&b.0).then_with(|| name(&a.1).cmp(name(&b.1)));
+        self.ranges.sort_unstable_by(compare);
+        if self.ranges.windows(2).any(|pair| compare(&pair[0], &pair[1]).is_eq()) {
             return Err(Reason::DuplicateLabelNames);
         }
-        self.sorted_out.clear();
-        for (name, value) in &self.ranges {
-            for string_range in [name, value] {
-                let prefix = if string_range.len() < MIN_LONG_LEN { 1 } else { 6 };
-                self.sorted_out.extend_from_slice(&out[string_range.start - prefix..string_range.end]);
-            }
+        self.sorted_out.resize(self.len + COPY_BLOCK, 0);
+        let mut at = 0;
+        for (_, label) in &self.ranges {
+            copy(&mut self.sorted_out, at, out, label.start, label.len());
+            at += label.len();
         }
         Ok(())
     }
@@ -199,9 +202,7 @@ impl LabelWriter {
 
     /// Approximate heap usage in bytes.
     pub(super) fn heap_bytes(&self) -> usize {
-        self.out.capacity()
-            + self.sorted_out.capacity()
-            + self.ranges.capacity() * size_of::<(Range<usize>, Range<usize>)>()
+        self.out.capacity() + self.sorted_out.capacity() + self.ranges.capacity() * size_of::<(u64, Range<usize>)>()
     }
 
     /// Formats the labels written so far for an error message. They may be truncated or invalid.
