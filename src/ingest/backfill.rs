@@ -241,7 +241,7 @@ impl Ingest {
         if !history.series.is_empty() {
             self.history.write(tenant, history).await?;
         }
-        outcome.merge(&self.store_live(Origin::Backfill, tenant, &mut live).await?);
+        outcome.merge(&self.store_live((Origin::Backfill, tenant), (&mut live, LabelBounds::UNKNOWN)).await?);
         Ok(outcome)
     }
 
@@ -250,11 +250,15 @@ impl Ingest {
     pub(crate) async fn store_with_history(
         &self,
         tenant: &TenantId,
-        batch: &Batch,
+        (batch, bounds): (&mut Batch, LabelBounds),
     ) -> Result<WriteOutcome, IngestError> {
         let (limits, now) = (self.config.limits_of(tenant), self.clock.now_ms());
         let raw_from = limits.longest_keep_ms(false).map_or(i64::MIN, |keep| now.saturating_sub(keep));
         let cutoff = live_from(now, &limits).max(raw_from) + COMPUTED_MARGIN_MS;
+        // Senders push current samples to the import paths too, and those need no copy.
+        if batch.exemplars.is_empty() && batch.times().all(|t| t >= cutoff) {
+            return self.store_live((Origin::Import, tenant), (batch, bounds)).await;
+        }
         let Plan { table, heads: mut live, .. } = Borders::heads_from(cutoff).divide(batch);
         let mut history = table.into_owned();
         let mut outcome = WriteOutcome::default();
@@ -272,19 +276,18 @@ impl Ingest {
             outcome.merge(&self.store_history(tenant, part).await?);
         }
         self.outcomes.record(tenant, &outcome, || self.budgets.of(tenant).holds_series());
-        outcome.merge(&self.store_live(Origin::Import, tenant, &mut live).await?);
+        outcome.merge(&self.store_live((Origin::Import, tenant), (&mut live, bounds)).await?);
         Ok(outcome)
     }
 
     async fn store_live(
         &self,
-        origin: Origin,
-        tenant: &TenantId,
-        live: &mut Batch,
+        (origin, tenant): (Origin, &TenantId),
+        (live, bounds): (&mut Batch, LabelBounds),
     ) -> Result<WriteOutcome, IngestError> {
         let mut outcome = WriteOutcome::default();
         if !live.series.is_empty() {
-            self.store_bounded((origin, tenant), (live, LabelBounds::UNKNOWN), &mut outcome).await?;
+            self.store_bounded((origin, tenant), (live, bounds), &mut outcome).await?;
         }
         Ok(outcome)
     }

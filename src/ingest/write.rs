@@ -214,7 +214,7 @@ impl<'a> Write<'a> {
             LateSamples::Rejected => return ingest.store_bounded((origin, tenant), (batch, bounds), outcome).await,
             LateSamples::Imported => {
                 ingest.outcomes.record(tenant, outcome, || ingest.budgets.of(tenant).holds_series());
-                Box::pin(ingest.store_with_history(tenant, batch)).await?
+                Box::pin(ingest.store_with_history(tenant, (batch, bounds))).await?
             }
             LateSamples::Computed => Box::pin(ingest.store_computed(tenant, batch)).await?,
         };

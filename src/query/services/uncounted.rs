@@ -47,6 +47,9 @@ impl Queries {
     #[metrolith_macros::boxed]
     pub async fn uncounted(&self, tenant: &TenantId, samples: &Batch) -> Result<Batch, Error> {
         let end = live_from(self.now_ms(), &self.querier.config.limits_of(tenant)).max(self.raw_from(tenant));
+        if samples.times().all(|t| t >= end) {
+            return Ok(Batch::default());
+        }
         let old = samples.part(|t| t < end);
         let ignored = self.summary_reader().ignored(tenant, &old).await?;
         let is_ignored = |row: &SeriesRow, t: i64| ignored.contains(&(row.hash, t));
