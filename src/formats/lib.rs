@@ -5,4 +5,5 @@
 //! *Not here:* decoding write requests (`ingest::decode`), other systems' files (`transfer`).
 
 pub mod exposition;
+pub mod known;
 pub mod proto;

@@ -73,6 +73,7 @@ pub struct Metrics {
     /// Requests rejected because the node was overloaded.
     pub overloaded: Counter,
     pub influx_text_fields: Counter,
+    pub(crate) series_cache_bytes: Gauge,
     /// Series in all heads.
     pub head_series: Gauge,
     /// Samples in all heads.
@@ -119,6 +120,13 @@ impl Metrics {
                 r,
                 "influx_skipped_fields",
                 "Fields of Influx lines that were skipped because they hold text",
+            ),
+            series_cache_bytes: add_in(
+                r,
+                "write_series_cache",
+                "Memory that remembers the series of pushed and imported text",
+                Unit::Bytes,
+                Gauge::default(),
             ),
             ha_dropped: add(r, "ha_samples_dropped", "Samples dropped because their HA replica is not elected"),
             unchecked: add(r, "write_unchecked_samples", "Samples that could not be compared with flushed ones"),

@@ -48,6 +48,7 @@ use metrolith_config::sending::Sent;
 use metrolith_config::{Limits, LiveConfig};
 use metrolith_env::memory::{Need, Reservation};
 use metrolith_env::{Clock, LongLock};
+use metrolith_formats::known::SeriesCache;
 use metrolith_model::labels::LabelBounds;
 use metrolith_model::{Batch, TenantId};
 use metrolith_raft::GroupId;
@@ -57,6 +58,8 @@ use metrolith_storage::head::{MAX_DELTA_AGE_MS, WindowState};
 const MAX_APPEND_WEIGHT: usize = 250_000;
 /// What a row may take in log entries and heads, if its series is new.
 pub(crate) const NEW_SERIES_BYTES: usize = 512;
+/// Enough for about a million series of pushed text.
+const MAX_SERIES_CACHE_BYTES: usize = 512 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rows {
@@ -97,6 +100,8 @@ pub struct Ingest {
     pub unstored: Unstored,
     pub decoders: DecoderPool,
     pub decode_limits: DecodeLimits,
+    /// The series of pushed and imported text. It has no room until [`Self::observe`] gives it some.
+    pub series_cache: SeriesCache,
     pub clock: Arc<dyn Clock>,
     pub metrics: Metrics,
     /// Counters of stored and rejected samples.
@@ -364,6 +369,7 @@ impl Ingest {
         let is_under_pressure = bytes > self.flusher.options.pressure_bytes;
         self.gate.observe_history(is_under_pressure || self.flusher.history_fill() > 1.0);
         self.config.memory().refresh();
+        self.maintain_series_cache();
         self.distributor.reserves.update(self.gate.series_reserve_bytes(), self.gate.accepts_new_series());
         let is_urgent = backlog > self.config.flush.max_backlog_bytes.0 / 2 || is_under_pressure;
         self.flusher.bucket.troubles.is_flush_urgent.store(is_urgent, Ordering::Relaxed);
@@ -372,5 +378,12 @@ impl Ingest {
         self.metrics.head_bytes.set(bytes as i64);
         self.metrics.backlog_bytes.set(backlog as i64);
         bytes
+    }
+
+    /// The cache only saves CPU time, so it gives up its memory before new series are refused.
+    fn maintain_series_cache(&self) {
+        let usual = MAX_SERIES_CACHE_BYTES.min(self.config.memory().margin() / 2);
+        let limit = if self.gate.is_short_of_memory() { 0 } else { usual };
+        self.metrics.series_cache_bytes.set(self.series_cache.maintain(limit, self.clock.monotonic()) as i64);
     }
 }

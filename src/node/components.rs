@@ -394,6 +394,7 @@ impl Components {
             budgets: self.budgets.clone(),
             decoders: DecoderPool::within(config.memory()),
             decode_limits: DecodeLimits::for_body_size(body_bytes),
+            series_cache: Default::default(),
             clock: Arc::clone(&self.clock),
             metrics: self.metrics.ingest.clone(),
             outcomes: self.metrics.outcomes.clone(),

@@ -458,6 +458,37 @@ async fn import_paths_behave_as_clients_of_victoriametrics_expect() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_lines_get_the_tenant_and_the_extra_labels_of_their_own_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, start) = (TestNode::start(dir.path()).await, recent());
+    let cache_bytes = || async {
+        let metrics = node.get("/metrics").await.body;
+        metrics.lines().find_map(|line| line.strip_prefix("metrolith_write_series_cache_bytes ")?.parse::<u64>().ok())
+    };
+    let mut sizes = vec![cache_bytes().await.unwrap()];
+    for t in [start, start + 1000] {
+        for (tenant, site, v) in [("a", "x", 1), ("a", "y", 2), ("b", "x", 4)] {
+            for (path, line) in [
+                ("write", format!("m,way=influx v={v} {t}")),
+                ("api/v1/import/prometheus", format!("m_v{{way=\"text\"}} {v} {t}")),
+                ("api/v1/import", format!(r#"{{"metric":{{"__name__":"m_v"}},"values":[{v}],"timestamps":[{t}]}}"#)),
+            ] {
+                let request = node.client.post(format!("{}/{path}?extra_label=site={site}", node.url));
+                assert_eq!(request.header("X-Scope-OrgID", tenant).body(line).send().await.unwrap().status(), STORED);
+            }
+        }
+        sizes.push(cache_bytes().await.unwrap());
+    }
+    assert!(sizes[0] == 0 && sizes[1] > 0 && sizes[2] == sizes[1], "the second round learns nothing: {sizes:?}");
+    for (tenant, site, sum) in [("a", "x", 6), ("a", "y", 12), ("b", "x", 24)] {
+        let query = format!("sum(sum_over_time(m_v{{site='{site}'}}[1m]))");
+        let answer = node.instant_as(Some(tenant), &query, start + 1000).await;
+        assert!(answer.contains(&format!("\"{sum}\"")), "{tenant}, {site}: {answer}");
+    }
+    node.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_heads_shrink_their_sealed_chunks_and_give_the_same_results() {
     let dir = tempfile::tempdir().unwrap();

@@ -11,7 +11,7 @@ const REST: &str = "*";
 /// For each crate with several layers, its top-level modules in dependency order. The empty name is `metrolith`.
 const LAYERS: [(&str, &[&str]); 13] = [
     ("model", &["error", "codec", REST, "promql", "chunk"]),
-    ("formats", &["proto", "exposition"]),
+    ("formats", &["proto", "exposition", "known"]),
     ("env", &["memory", REST, "problems", "tls"]),
     ("storage", &["head", "block"]),
     ("config", &["yaml", "ignored", REST, "telemetry"]),

@@ -169,8 +169,17 @@ fn append_digits(mut number: i64, text: &[u8]) -> Option<(i64, &[u8])> {
     (rest.len() < text.len()).then_some((number, rest))
 }
 
+/// Parses the usual value or timestamp: only digits, and at most 2⁵³.
+#[inline]
+pub fn plain_integer(text: &[u8]) -> Option<i64> {
+    append_digits(0, text).filter(|(_, rest)| rest.is_empty()).map(|(number, _)| number)
+}
+
 /// Parses a decimal float, `Inf` or `NaN` as Prometheus does. Rust alone would accept `-NaN` and `1e400`.
 pub fn parse_value(text: &[u8]) -> Result<f64, String> {
+    if let Some(number) = plain_integer(text) {
+        return Ok(number as f64);
+    }
     match str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok()) {
         Some(v) if v.is_finite() => Ok(v),
         Some(v) if v.is_infinite() && !text.iter().any(u8::is_ascii_digit) => Ok(v),
@@ -181,7 +190,7 @@ pub fn parse_value(text: &[u8]) -> Result<f64, String> {
 
 /// Parses a timestamp that is a whole number of `unit`.
 pub fn parse_whole_time(text: &[u8], unit: &str) -> Result<i64, String> {
-    let time = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+    let time = plain_integer(text).or_else(|| str::from_utf8(text).ok()?.parse().ok());
     time.ok_or_else(|| format!("expected a timestamp in whole {unit}, found {}", excerpt(text)))
 }
 
@@ -211,11 +220,14 @@ pub(super) fn split_line(text: &[u8]) -> (&[u8], Option<&[u8]>) {
 }
 
 /// Resolves `\\`, `\n` and, if `has_quotes`, `\"`. Any other backslash stays.
-pub fn unescape(mut text: &[u8], has_quotes: bool) -> Vec<u8> {
+pub fn unescape(mut text: &[u8], has_quotes: bool) -> Cow<'_, [u8]> {
+    if memchr::memchr(b'\\', text).is_none() {
+        return text.into();
+    }
     let mut out = Vec::with_capacity(text.len());
     loop {
         let (byte, rest) = match text {
-            [] => return out,
+            [] => return out.into(),
             [b'\\', b'n', rest @ ..] => (b'\n', rest),
             [b'\\', b'"', rest @ ..] if has_quotes => (b'"', rest),
             [b'\\', byte @ b'\\', rest @ ..] | [byte, rest @ ..] => (*byte, rest),
@@ -227,10 +239,9 @@ pub fn unescape(mut text: &[u8], has_quotes: bool) -> Vec<u8> {
 
 /// Like [`unescape`], for text that must be UTF-8.
 pub(super) fn unescape_utf8(text: &[u8], has_quotes: bool) -> Result<Cow<'_, str>, String> {
-    if text.contains(&b'\\') {
-        Ok(utf8(&unescape(text, has_quotes))?.to_owned().into())
-    } else {
-        Ok(utf8(text)?.into())
+    match unescape(text, has_quotes) {
+        Cow::Borrowed(plain) => Ok(utf8(plain)?.into()),
+        Cow::Owned(plain) => Ok(utf8(&plain)?.to_owned().into()),
     }
 }
 

@@ -7,14 +7,12 @@
 //!
 //! *Invariants:* a list refers to the target's labels by position, so targets with equal series have equal lists.
 //!
-//! *Not here:* computing the labels (`labels`), sharing lists (`interner`).
+//! *Not here:* computing the labels (`labels`), sharing lists (`interner`), the texts and their index
+//! (`metrolith_formats::known`).
 
-use std::hash::BuildHasher;
 use std::ops::Range;
 
-use foldhash::fast::RandomState;
-use hashbrown::HashTable;
-
+use metrolith_formats::known::{TextHash, TextIndex, TextList};
 use metrolith_model::labels::push_canonical;
 use metrolith_model::{Labels, MetricType};
 
@@ -48,7 +46,6 @@ struct Piece {
 /// A line's data starts where that of the previous line ends.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Entry {
-    text_end: u32,
     own_end: u32,
     pieces_end: u32,
     label_count: u16,
@@ -90,29 +87,27 @@ impl Line<'_> {
 
 #[derive(Default, PartialEq, Eq, Hash)]
 pub(super) struct SeriesList {
-    entries: Vec<Entry>,
-    texts: Vec<u8>,
+    lines: TextList<Entry>,
     own: String,
     pieces: Vec<Piece>,
 }
 
 impl SeriesList {
-    pub(super) const EMPTY: &Self =
-        &Self { entries: Vec::new(), texts: Vec::new(), own: String::new(), pieces: Vec::new() };
+    pub(super) const EMPTY: &Self = &Self { lines: TextList::new(), own: String::new(), pieces: Vec::new() };
 
     pub(super) fn len(&self) -> usize {
-        self.entries.len()
+        self.lines.len()
     }
 
     pub(super) fn bytes(&self) -> usize {
-        size_of_val(&self.entries[..]) + self.texts.len() + self.own.len() + size_of_val(&self.pieces[..])
+        self.lines.bytes() + self.own.len() + size_of_val(&self.pieces[..])
     }
 
     #[inline(always)]
     pub(super) fn line(&self, at: usize) -> Line<'_> {
-        let (before, entry) = (self.entry_before(at), self.entries[at]);
+        let (before, entry) = (self.entry_before(at), self.lines.value(at));
         Line {
-            text: &self.texts[before.text_end as usize..entry.text_end as usize],
+            text: self.lines.text(at),
             kind: entry.kind,
             is_tracked: entry.is_tracked,
             label_count: entry.label_count,
@@ -124,13 +119,28 @@ impl SeriesList {
     /// The text of a line, or nothing beyond the last.
     #[inline]
     pub(super) fn text(&self, at: usize) -> &[u8] {
-        let Some(entry) = self.entries.get(at) else { return &[] };
-        &self.texts[self.entry_before(at).text_end as usize..entry.text_end as usize]
+        self.lines.text(at)
     }
 
     #[inline]
     fn entry_before(&self, at: usize) -> Entry {
-        at.checked_sub(1).map_or_else(Entry::default, |before| self.entries[before])
+        at.checked_sub(1).map_or_else(Entry::default, |before| *self.lines.value(before))
+    }
+
+    /// Indexes the first line of each text. That is needed only during a scrape that departs from the last one.
+    pub(super) fn index(&self) -> TextIndex<u32> {
+        let mut index = TextIndex::with_capacity(self.len());
+        for at in 0..self.len() {
+            let (text, hash) = (self.text(at), TextHash::of(self.text(at)));
+            if index.find(hash, |other| self.text(other as usize) == text).is_none() {
+                index.insert(hash, at as u32);
+            }
+        }
+        index
+    }
+
+    pub(super) fn find(&self, index: &TextIndex<u32>, text: &[u8]) -> Option<usize> {
+        index.find(TextHash::of(text), |at| self.text(at as usize) == text).map(|at| at as usize)
     }
 
     /// The lines whose series get a stale marker when they vanish.
@@ -142,30 +152,27 @@ impl SeriesList {
     pub(super) fn prefix(&self, lines: usize) -> Self {
         let last = self.entry_before(lines);
         Self {
-            entries: self.entries[..lines].to_vec(),
-            texts: self.texts[..last.text_end as usize].to_vec(),
+            lines: self.lines.prefix(lines),
             own: self.own[..last.own_end as usize].to_owned(),
             pieces: self.pieces[..last.pieces_end as usize].to_vec(),
         }
     }
 
     pub(super) fn push(&mut self, line: Line<'_>, is_tracked: bool) {
-        self.texts.extend_from_slice(line.text);
         self.own.push_str(line.own);
         self.pieces.extend_from_slice(line.pieces);
-        self.entries.push(Entry {
-            text_end: self.texts.len() as u32,
+        let entry = Entry {
             own_end: self.own.len() as u32,
             pieces_end: self.pieces.len() as u32,
             label_count: line.label_count,
             kind: line.kind,
             is_tracked,
-        });
+        };
+        self.lines.push(line.text, entry);
     }
 
     pub(super) fn shrink_to_fit(&mut self) {
-        self.entries.shrink_to_fit();
-        self.texts.shrink_to_fit();
+        self.lines.shrink_to_fit();
         self.own.shrink_to_fit();
         self.pieces.shrink_to_fit();
     }
@@ -204,28 +211,5 @@ impl LineBuffer {
             }
         }
         Line { text, kind, is_tracked: false, label_count, own: &self.own, pieces: &self.pieces }
-    }
-}
-
-/// Finds lines by their text. It exists only during a scrape that departs from the last one.
-pub(super) struct TextIndex<'a> {
-    list: &'a SeriesList,
-    hasher: RandomState,
-    lines: HashTable<u32>,
-}
-
-impl<'a> TextIndex<'a> {
-    pub(super) fn new(list: &'a SeriesList) -> Self {
-        let (hasher, mut lines) = (RandomState::default(), HashTable::with_capacity(list.len()));
-        let text = |at: &u32| list.text(*at as usize);
-        let hash = |at: &u32| hasher.hash_one(text(at));
-        for at in 0..list.len() as u32 {
-            lines.entry(hash(&at), |other| text(other) == text(&at), hash).or_insert(at);
-        }
-        Self { list, hasher, lines }
-    }
-
-    pub(super) fn find(&self, text: &[u8]) -> Option<usize> {
-        self.lines.find(self.hasher.hash_one(text), |at| self.list.text(*at as usize) == text).map(|at| *at as usize)
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use foldhash::quality::FixedState;
 
 use super::body::{FetchError, size_limit};
-use super::cache::{Line, LineBuffer, SeriesList, TargetLabels, TextIndex};
+use super::cache::{Line, LineBuffer, SeriesList, TargetLabels};
 use super::histogram::fit;
 use super::labels::{check, stored_labels};
 use super::metadata::Fields;
@@ -21,6 +21,7 @@ use super::room::Room;
 use crate::job::Job;
 use crate::target::Target;
 use metrolith_formats::exposition::{self, Format, Metadata, Options, Sample, Series, Visitor};
+use metrolith_formats::known::TextIndex;
 use metrolith_ingest::limits::admit::describe;
 use metrolith_model::{Batch, BatchBuilder, ExemplarRow, HistogramRow, MetricType, SampleRow, SeriesRow};
 
@@ -83,7 +84,7 @@ pub(super) struct Reader<'a> {
     known: Known<'a>,
     /// How many of the known fields of metadata the body has repeated.
     repeated_fields: usize,
-    index: Option<TextIndex<'a>>,
+    index: Option<TextIndex<u32>>,
     /// The line of the cache that is expected next.
     next: usize,
     new_line: LineBuffer,
@@ -157,7 +158,7 @@ impl<'a> Reader<'a> {
     fn cached_line(&mut self, sample: &Sample<'_>) -> Option<Line<'a>> {
         let cache = self.known.series;
         if !sample.is_expected {
-            self.next = self.index.get_or_insert_with(|| TextIndex::new(cache)).find(sample.series.text)?;
+            self.next = cache.find(self.index.get_or_insert_with(|| cache.index()), sample.series.text)?;
         }
         let line = cache.line(self.next);
         self.next += 1;

@@ -16,11 +16,12 @@ mod shape;
 pub use format::CsvFormat;
 
 use super::lines::{Lines, TEXT_LIMIT, time_or_default};
-use super::series::{Pairs, SeriesCache, build_labels};
+use super::series::{Pairs, build_labels};
 use super::sink::Sink;
 use super::truncation::TruncationCheck;
 use super::{Error, Options};
 use format::{Column, TimeFormat};
+use metrolith_formats::known::KnownSeries;
 use metrolith_model::{Labels, METRIC_NAME};
 use numbers::DecimalMarks;
 use rows::{Fields, Row};
@@ -56,8 +57,8 @@ struct Parser<'f> {
     shape: Shape,
     marks: DecimalMarks,
     truncation: TruncationCheck,
-    cache: SeriesCache,
-    /// The key into `cache`: position, length and contents of each label cell, then the metric name.
+    known: KnownSeries,
+    /// The key into `known`: position, length and contents of each label cell, then the metric name.
     key: Vec<u8>,
     values: Vec<(&'f str, f64)>,
     samples: Vec<(Labels, (i64, f64))>,
@@ -74,8 +75,9 @@ impl<'f> Parser<'f> {
             let values = cells(format, &fields).filter(|(_, column, _)| matches!(column, Column::Metric(_)));
             values.for_each(|(.., cell)| marks.learn(cell));
         }
-        let (truncation, cache, key, values, samples) = Default::default();
-        Self { format, options, shape, marks, truncation, cache, key, values, samples }
+        let known = options.known_series(&format!("CSV {:?}", format.columns));
+        let (truncation, key, values, samples) = Default::default();
+        Self { format, options, shape, marks, truncation, known, key, values, samples }
     }
 
     fn decode(&mut self, row: &Row, sink: &mut Sink) {
@@ -127,8 +129,8 @@ impl<'f> Parser<'f> {
         for (metric, value) in &self.values {
             self.key.truncate(labels_end);
             self.key.extend_from_slice(metric.as_bytes());
-            let labels = self.cache.get_or_build(&self.key, || row_labels(format, &fields, metric, options))?;
-            self.samples.push((labels, (time_or_default(time, options)?, *value)));
+            let labels = self.known.labels(&self.key, 0, || row_labels(format, &fields, metric, options))?;
+            self.samples.push((labels.clone(), (time_or_default(time, options)?, *value)));
         }
         Ok(())
     }
@@ -141,8 +143,8 @@ fn row_labels(format: &CsvFormat, fields: &Fields, metric: &str, options: &Optio
             pairs.push((name.as_bytes().into(), cell.into()));
         }
     }
-    if !pairs.iter().any(|(name, _)| name == METRIC_NAME.as_bytes()) {
-        pairs.push((METRIC_NAME.into(), metric.into()));
+    if !pairs.iter().any(|(name, _)| **name == *METRIC_NAME.as_bytes()) {
+        pairs.push((METRIC_NAME.as_bytes().into(), metric.as_bytes().into()));
     }
     build_labels(&pairs, &options.extra_labels)
 }

@@ -8,18 +8,22 @@
 //!
 //! *Not here:* line endings and encodings (`lines`).
 
+use std::borrow::Cow;
+
 use super::lines::{Lines, TEXT_LIMIT, excerpt, parse_ms, parse_value};
-use super::series::{Pairs, SeriesCache, build_labels};
+use super::series::{Pairs, build_labels};
 use super::sink::Sink;
 use super::{Error, Options};
 use metrolith_formats::exposition::syntax::{expected, split_string};
+use metrolith_formats::known::KnownSeries;
 use metrolith_model::{Labels, stale_nan};
 
 pub(super) fn decode(mut lines: Lines, options: &Options, sink: &mut Sink) -> Result<(), Error> {
-    let mut parser = Parser::default();
+    let (mut known, mut samples) = (options.known_series("JSON"), Samples::default());
     while let Some(line) = lines.next(sink)? {
-        match parser.line(line, &options.extra_labels) {
-            Ok(labels) => sink.push(&labels, parser.times.iter().copied().zip(parser.values.iter().copied())),
+        let metric = samples.read(line, &known);
+        match metric.and_then(|text| known.labels(text, 0, || parse_metric(text, &options.extra_labels))) {
+            Ok(labels) => sink.push(labels, samples.times.iter().copied().zip(samples.values.iter().copied())),
             Err(reason) => sink.skip("line", reason),
         }
     }
@@ -27,21 +31,20 @@ pub(super) fn decode(mut lines: Lines, options: &Options, sink: &mut Sink) -> Re
 }
 
 #[derive(Default)]
-struct Parser {
-    cache: SeriesCache,
+struct Samples {
     times: Vec<i64>,
     values: Vec<f64>,
 }
 
-impl Parser {
-    /// Returns the labels of a line, and leaves its samples in `self.times` and `self.values`.
-    fn line(&mut self, line: &[u8], extra: &Labels) -> Result<Labels, String> {
+impl Samples {
+    /// Reads the samples of a line, and returns the text of its series.
+    fn read<'a>(&mut self, line: &'a [u8], known: &KnownSeries) -> Result<&'a [u8], String> {
         self.times.clear();
         self.values.clear();
         let mut metric = None;
         let mut json = Scanner(line);
         json.list(b'{', b'}', |json| match json.key()? {
-            b"metric" => json.value().map(|text| metric = Some(text)),
+            b"metric" => json.series(known).map(|text| metric = Some(text)),
             b"values" => json.array(&mut self.values, sample_value),
             b"timestamps" => json.array(&mut self.times, parse_ms),
             _ => json.value().map(drop),
@@ -54,7 +57,7 @@ impl Parser {
         if values != times || values == 0 {
             return Err(format!("found {values} values and {times} timestamps; expected equally many, at least one"));
         }
-        self.cache.get_or_build(metric, || parse_metric(metric, extra))
+        Ok(metric)
     }
 }
 
@@ -87,12 +90,12 @@ fn parse_metric(text: &[u8], extra: &Labels) -> Result<Labels, String> {
     build_labels(&pairs, extra)
 }
 
-pub(super) fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
-    if !text.contains(&b'\\') {
-        return Ok(text.to_vec());
+pub(super) fn unescape(text: &[u8]) -> Result<Cow<'_, [u8]>, String> {
+    if memchr::memchr(b'\\', text).is_none() {
+        return Ok(text.into());
     }
     let string = serde_json::from_slice::<String>(&[b"\"", text, b"\""].concat());
-    string.map(String::into_bytes).map_err(|_| format!("{} is not a valid JSON string", excerpt(text)))
+    string.map(|string| string.into_bytes().into()).map_err(|_| format!("{} is not a valid JSON string", excerpt(text)))
 }
 
 /// The unread part of a line.
@@ -137,6 +140,18 @@ impl<'a> Scanner<'a> {
         let key;
         (key, self.0) = split_string(self.0.trim_ascii_start())?;
         self.require(b':').map(|()| key)
+    }
+
+    /// Like [`Self::value`], but skips a text that is expected.
+    fn series(&mut self, known: &KnownSeries) -> Result<&'a [u8], String> {
+        let start = self.0.trim_ascii_start();
+        match known.expected_length(start).map(|length| start.split_at(length)) {
+            Some((text, rest @ [b',' | b'}', ..])) => {
+                self.0 = rest;
+                Ok(text)
+            }
+            _ => self.value(),
+        }
     }
 
     /// Returns the text of the next value, whatever its type.

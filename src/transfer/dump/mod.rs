@@ -3,7 +3,7 @@
 //! *Invariants:* memory use does not depend on the length of the input. A line gives all of its samples or none.
 //!
 //! *Flow:* `lines` splits the input; `text`, `json` or `csv` parses each line; `series` turns the text of a series
-//! into labels; `sink` hands runs of samples to the caller. `native` reads blocks instead of lines.
+//! into labels, unless the cache knows it; `sink` hands runs of samples to the caller. `native` reads blocks instead of lines.
 //!
 //! *Not here:* decompression, sorting and duplicates, which are up to the caller.
 
@@ -28,6 +28,7 @@ pub use csv::CsvFormat;
 use crate::Error;
 use lines::Lines;
 use metrolith_formats::exposition::syntax::Dialect;
+use metrolith_formats::known::{KnownSeries, TenantCache};
 use metrolith_model::Labels;
 use sink::Sink;
 
@@ -53,6 +54,15 @@ pub struct Options {
     pub extra_labels: Labels,
     /// The time of lines without one. `None` makes such lines invalid.
     pub default_time_ms: Option<i64>,
+    /// Knows the series of earlier dumps, and learns those of this one.
+    pub cache: TenantCache,
+}
+
+impl Options {
+    /// `format` tells the formats apart, with any of their settings that name labels.
+    fn known_series(&self, format: &str) -> KnownSeries {
+        self.cache.begin([format, self.extra_labels.canonical()])
+    }
 }
 
 /// Counts of the input that [`decode`] has read. In a native export, a block counts as a line.
@@ -112,7 +122,7 @@ pub fn decode_arbitrary(bytes: &[u8]) {
         }
     };
     let Ok(format) = format else { return };
-    let options = Options { extra_labels: Labels::empty(), default_time_ms: Some(0) };
+    let options = Options { default_time_ms: Some(0), ..Options::default() };
     let _ = decode(&format, "input", &mut input, &options, &mut |labels, samples| {
         assert!(!labels.is_empty() && !samples.is_empty(), "BUG: a series without labels or samples");
         ControlFlow::Continue(())

@@ -23,7 +23,7 @@ use std::io::{BufRead, Read};
 
 use zstd::bulk::Decompressor;
 
-use super::series::{Pairs, SeriesCache, build_labels};
+use super::series::{Pairs, build_labels};
 use super::sink::Sink;
 use super::{Error, Options};
 use metrolith_model::codec::{read_varint, unzigzag};
@@ -42,7 +42,7 @@ pub(super) fn decode(name: &str, input: &mut dyn BufRead, options: &Options, sin
     let range = TimeRange::new(bound()?, bound()?);
     let zstd = Decompressor::new().map_err(|error| Error::io("start the zstd decoder", error))?;
     let mut block = Block { layout: None, zstd, decompressed: Vec::new(), times: Vec::new(), mantissas: Vec::new() };
-    let mut cache = SeriesCache::default();
+    let mut known = options.known_series("native");
     while !sink.is_stopped() && !stream.is_at_end()? {
         let offset = stream.part(&mut series)?;
         let pairs = parse_name(&series).map_err(|reason| broken(name, offset, reason))?;
@@ -51,8 +51,8 @@ pub(super) fn decode(name: &str, input: &mut dyn BufRead, options: &Options, sin
         // The report counts a block of this format as one line.
         sink.count_line();
         let samples = block.times.iter().zip(&block.mantissas).map(|(t, m)| (*t, scale.apply(*m)));
-        match cache.get_or_build(&series, || build_labels(&pairs, &options.extra_labels)) {
-            Ok(labels) => sink.push(&labels, samples.filter(|(t, _)| range.contains(*t))),
+        match known.labels(&series, 0, || build_labels(&pairs, &options.extra_labels)) {
+            Ok(labels) => sink.push(labels, samples.filter(|(t, _)| range.contains(*t))),
             // Skip only this block: the stream is not damaged, because VictoriaMetrics allows non-UTF-8 labels.
             Err(reason) => sink.skip("block", reason),
         }
@@ -119,11 +119,12 @@ impl Stream<'_> {
     }
 }
 
-fn parse_name(name: &[u8]) -> Result<Pairs, &'static str> {
+fn parse_name(name: &[u8]) -> Result<Pairs<'static>, &'static str> {
     let mut parts = name.strip_suffix(&[1]).ok_or("the series name has no terminator")?.split(|b| *b == 1);
-    let mut pairs: Pairs = vec![(METRIC_NAME.into(), unescape(parts.next().unwrap_or_default())?)];
+    let mut pairs = Pairs::new();
+    pairs.push((METRIC_NAME.as_bytes().into(), unescape(parts.next().unwrap_or_default())?.into()));
     while let Some(label) = parts.next() {
-        pairs.push((unescape(label)?, unescape(parts.next().ok_or("a label has no value")?)?));
+        pairs.push((unescape(label)?.into(), unescape(parts.next().ok_or("a label has no value")?)?.into()));
     }
     Ok(pairs)
 }

@@ -1,5 +1,6 @@
 //! Tests of the dump decoders, against the recorded output of Prometheus and VictoriaMetrics where there is some.
 
+mod cached;
 mod tables;
 
 use std::io::{self, BufReader, Read};
@@ -296,7 +297,7 @@ fn bounds_are_normalised_without_a_type_line() {
 
 #[test]
 fn extra_labels_win_but_do_not_make_a_series() {
-    let options = Options { extra_labels: Labels::from_pairs([("a", "x"), ("z", "y")]), default_time_ms: None };
+    let options = Options { extra_labels: Labels::from_pairs([("a", "x"), ("z", "y")]), ..Options::default() };
     let input = JSON.to_owned() + &JSON.replace("\\u00e9", "");
     let (got, report) = run_with(&Format::JsonLines, input.as_bytes(), &options).unwrap();
     assert_eq!(got, ["{a=\"x\", z=\"y\"} 1 1", "{a=\"x\", z=\"y\"} stale 2"]);

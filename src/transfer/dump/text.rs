@@ -9,7 +9,7 @@
 //! first, so a label value cannot hold an unescaped line feed.
 
 use super::lines::{Lines, time_or_default};
-use super::series::{Pairs, SeriesCache, build_labels};
+use super::series::{Pairs, build_labels};
 use super::sink::Sink;
 use super::truncation::TruncationCheck;
 use super::{Error, Options};
@@ -17,13 +17,14 @@ use metrolith_formats::exposition::syntax::{
     Dialect, OVERFLOWED_TIME, Point, excerpt, expected, format_bound, is_blank, name_length, parse_tail, parse_value,
     scan_series, split_string, unescape, words,
 };
+use metrolith_formats::known::KnownSeries;
 use metrolith_model::{Labels, METRIC_NAME};
 
 pub(super) fn decode(dialect: Dialect, mut lines: Lines, options: &Options, sink: &mut Sink) -> Result<(), Error> {
     let is_open_metrics = dialect == Dialect::OpenMetrics;
-    let (cache, labels) = (SeriesCache::default(), Labels::empty());
-    let (typed_name, key, truncation) = Default::default();
-    let mut parser = Parser { dialect, options, cache, family: Family::Other, typed_name, key, labels, truncation };
+    let mut known = options.known_series(if is_open_metrics { "OpenMetrics" } else { "Prometheus" });
+    let (typed_name, truncation) = Default::default();
+    let mut parser = Parser { dialect, options, family: Family::Other, typed_name, truncation };
     let mut has_ended = false;
     while lines.next(sink)?.is_some() {
         let line = lines.current().trim_ascii_start();
@@ -36,8 +37,8 @@ pub(super) fn decode(dialect: Dialect, mut lines: Lines, options: &Options, sink
             }
             parser.comment(comment);
         } else {
-            match parser.sample(line, lines.has_line_break()) {
-                Ok(sample) => sink.push(&parser.labels, [sample]),
+            match parser.sample(line, lines.has_line_break(), &mut known) {
+                Ok((labels, sample)) => sink.push(labels, [sample]),
                 Err(reason) if is_open_metrics => return Err(lines.error(reason)),
                 Err(reason) => sink.skip("line", reason),
             }
@@ -68,13 +69,9 @@ enum Family {
 struct Parser<'a> {
     dialect: Dialect,
     options: &'a Options,
-    cache: SeriesCache,
     family: Family,
     /// The metric name in the last `# TYPE` line; empty if that line leaves the type open.
     typed_name: Vec<u8>,
-    /// The cache key of `labels`: `family` and whether the series has a type in one byte each, then the text of the series.
-    key: Vec<u8>,
-    labels: Labels,
     truncation: TruncationCheck,
 }
 
@@ -84,7 +81,6 @@ impl Parser<'_> {
         if comment.first().is_some_and(is_blank) && words.next() == Some(b"TYPE") {
             let (name, kind) = (words.next().unwrap_or_default(), words.last());
             self.typed_name = if matches!(kind, Some(b"untyped" | b"unknown")) { Vec::new() } else { name.to_vec() };
-            self.key.clear();
             self.family = match kind {
                 Some(b"histogram") => Family::Histogram,
                 Some(b"summary") => Family::Summary,
@@ -100,9 +96,13 @@ impl Parser<'_> {
         matches!(suffix, Some(b"" | b"_total" | b"_info" | b"_bucket" | b"_count" | b"_sum"))
     }
 
-    /// Parses a sample, and leaves its series in `self.labels`.
-    fn sample(&mut self, line: &[u8], has_line_break: bool) -> Result<(i64, f64), String> {
-        let rest = self.series(line)?;
+    fn sample<'k>(
+        &mut self,
+        line: &[u8],
+        has_line_break: bool,
+        known: &'k mut KnownSeries,
+    ) -> Result<(&'k Labels, (i64, f64)), String> {
+        let (labels, rest) = self.series(line, known)?;
         let time_text = || words(rest).nth(1).unwrap_or_default();
         if self.dialect == Dialect::Prometheus {
             self.truncation.check(time_text(), has_line_break)?;
@@ -111,26 +111,20 @@ impl Parser<'_> {
         if timestamp == Some(OVERFLOWED_TIME) {
             return Err(expected("a timestamp in seconds", time_text()));
         }
-        Ok((time_or_default(timestamp, self.options)?, value))
+        Ok((labels, (time_or_default(timestamp, self.options)?, value)))
     }
 
-    /// Sets `self.labels`, and returns the rest of the line.
-    fn series<'l>(&mut self, line: &'l [u8]) -> Result<&'l [u8], String> {
-        // Reuse the labels if the line starts with the previous series. That series must end with a brace, because a
-        // bare metric name could be a prefix of a longer one.
-        if let Some(previous @ [.., b'}']) = self.key.get(2..)
-            && let Some(rest) = line.strip_prefix(previous)
-        {
-            return Ok(rest);
-        }
-        let (text, rest) = line.split_at(series_length(line)?);
-        self.key.clear();
+    /// Returns the labels, and the rest of the line.
+    fn series<'k, 'l>(&self, line: &'l [u8], known: &'k mut KnownSeries) -> Result<(&'k Labels, &'l [u8]), String> {
+        let (text, rest) = match known.expected_length(line).map(|length| line.split_at(length)) {
+            // A bare metric name could be the start of a longer series.
+            Some(parts @ ([.., b'}'], _)) => parts,
+            _ => line.split_at(series_length(line)?),
+        };
         let is_typed = self.is_typed(text);
-        self.key.extend([self.family as u8, u8::from(is_typed)]);
-        self.key.extend_from_slice(text);
-        let build = || parse_series(text, self.dialect, (self.family, is_typed), &self.options.extra_labels);
-        self.labels = self.cache.get_or_build(&self.key, build).inspect_err(|_| self.key.clear())?;
-        Ok(rest)
+        let context = (self.family as u8) << 1 | u8::from(is_typed);
+        let parse = || parse_series(text, self.dialect, (self.family, is_typed), &self.options.extra_labels);
+        Ok((known.labels(text, context, parse)?, rest))
     }
 }
 
@@ -162,7 +156,7 @@ fn parse_series(
     if length < text.len() {
         return Err(expected("`{`", &text[length..]));
     }
-    let Some((_, metric)) = pairs.iter().find(|(name, value)| name == METRIC_NAME.as_bytes() && !value.is_empty())
+    let Some((_, metric)) = pairs.iter().find(|(name, value)| **name == *METRIC_NAME.as_bytes() && !value.is_empty())
     else {
         return Err(format!("the metric name is missing in {}", excerpt(text)));
     };
@@ -170,10 +164,10 @@ fn parse_series(
     let has_buckets = matches!(family, Family::Histogram) || !is_typed && metric.ends_with(b"_bucket");
     let has_quantiles = matches!(family, Family::Summary) || !is_typed;
     for (name, value) in &mut pairs {
-        if (has_buckets && name == b"le" || has_quantiles && name == b"quantile")
+        if (has_buckets && **name == *b"le" || has_quantiles && **name == *b"quantile")
             && let Ok(bound) = parse_value(value)
         {
-            *value = format_bound(bound).into_bytes();
+            *value = format_bound(bound).into_bytes().into();
         }
     }
     build_labels(&pairs, extra)

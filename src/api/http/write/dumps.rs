@@ -28,6 +28,7 @@ use crate::http::team::Team;
 use crate::http::tenant::Tenant;
 use metrolith_catalog::meta::editor::to_error;
 use metrolith_env::work::{WaitFor, run_blocking};
+use metrolith_formats::known::TenantCache;
 use metrolith_ingest::outcome::WriteOutcome;
 use metrolith_ingest::write::Write;
 use metrolith_ingest::{IngestError, Origin, thanos};
@@ -60,7 +61,8 @@ pub(super) async fn import(
     if !matches!(encoding, None | Some(b"" | b"identity" | b"gzip" | b"zstd")) {
         return (StatusCode::UNSUPPORTED_MEDIA_TYPE, "Content-Encoding must be gzip, zstd or absent\n").into_response();
     }
-    let (format, options) = match settings(&format, &Params::of_url(request.uri()), app.queries.now_ms()) {
+    let cache = app.ingest.series_cache.of(&tenant);
+    let (format, options) = match settings(&format, &Params::of_url(request.uri()), app.queries.now_ms(), cache) {
         Ok(settings) => settings,
         Err(e) => return write_error(e.kind, e.message),
     };
@@ -83,7 +85,7 @@ pub(super) async fn import(
 }
 
 /// Reads the format from the path, and the options from the URL's parameters.
-fn settings(format: &str, params: &Params, now_ms: i64) -> Result<(Format, Options), Error> {
+fn settings(format: &str, params: &Params, now_ms: i64, cache: TenantCache) -> Result<(Format, Options), Error> {
     let invalid = |message: String| Error::new(Kind::Invalid, message);
     params.check_well_formed().map_err(|e| invalid(e.message))?;
     let format = match format {
@@ -101,7 +103,7 @@ fn settings(format: &str, params: &Params, now_ms: i64) -> Result<(Format, Optio
     let parse_time =
         |text: &str| text.parse().map_err(|_| invalid(format!("timestamp: expected milliseconds, got {text:?}")));
     let default_time_ms = Some(params.get("timestamp").map_or(Ok(now_ms), parse_time)?);
-    Ok((format, Options { extra_labels, default_time_ms }))
+    Ok((format, Options { extra_labels, default_time_ms, cache }))
 }
 
 pub(super) fn extra_labels(params: &Params) -> Result<Labels, String> {
@@ -136,7 +138,9 @@ fn store(
     if let Ok((_, window_bytes)) = &input {
         write.permit.grow(*window_bytes).map_err(to_error)?;
     }
-    let (mut builder, mut outcome, mut reserved) = (BatchBuilder::new(tenant), WriteOutcome::default(), 0);
+    let mut pooled = app.ingest.decoders.take();
+    let mut builder = BatchBuilder::extending(tenant, std::mem::take(&mut pooled.batch));
+    let (mut outcome, mut reserved) = (WriteOutcome::default(), 0);
     let mut uncounted = Uncounted { app, tenant, batches: Vec::new() };
     let mut flush = |builder: &mut BatchBuilder| {
         if let Some(name) = &thanos_tenant {
@@ -165,6 +169,8 @@ fn store(
         })
     });
     failure.map_or_else(|| flush(&mut builder), Err)?;
+    pooled.batch = builder.batch;
+    drop(pooled);
     runtime.wait_for(uncounted.reject(&mut outcome))?;
     let stored = format!("{} samples are stored", outcome.samples);
     let report = report.map_err(|e| {

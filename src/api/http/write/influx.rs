@@ -92,6 +92,7 @@ async fn store(app: &App, tenant: TenantId, request: Request) -> Result<(), Writ
         extra_labels: extra_labels(&params).map_err(|message| WriteFailure::new(Kind::Invalid, message))?,
         has_bare_value: app.config.write.influx_bare_value,
         limits: app.ingest.decode_limits.clone(),
+        cache: app.ingest.series_cache.of(&tenant),
     };
     let received = receive(app, (Origin::Influx, tenant), request, move |body, builder, _| {
         decode(body, &options, builder).map_err(|e| WriteFailure::with_status(StatusCode::PAYLOAD_TOO_LARGE, e))

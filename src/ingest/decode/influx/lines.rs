@@ -8,16 +8,29 @@ use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
+use metrolith_formats::exposition::syntax::plain_integer;
+
 /// Bounds the memory of one line.
 const MAX_PAIRS: usize = 65_536;
 /// How much of the input an error quotes.
 const MAX_QUOTED_BYTES: usize = 100;
 
-/// One line. Its vectors are reused for the next.
+/// The bytes that may end a name or begin an escape.
+static ENDS_PLAIN_TEXT: [bool; 256] = {
+    let (mut table, mut byte) = ([false; 256], 0);
+    while byte < table.len() {
+        table[byte] = matches!(byte as u8, b'\\' | b',' | b' ' | b'=' | b'\n');
+        byte += 1;
+    }
+    table
+};
+
+pub(super) type Tags<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
+
+/// One line without its tags. Its vector is reused for the next.
 #[derive(Default)]
 pub(super) struct Point<'a> {
     pub(super) measurement: Cow<'a, str>,
-    pub(super) tags: Vec<(Cow<'a, str>, Cow<'a, str>)>,
     /// `None` stands for a string that is not a number.
     pub(super) fields: Vec<(Cow<'a, str>, Option<f64>)>,
     pub(super) time: Option<i64>,
@@ -57,9 +70,30 @@ impl<'a> Lines<'a> {
         }
     }
 
-    pub(super) fn read(&mut self, point: &mut Point<'a>) -> Result<(), LineError<'a>> {
-        let result =
-            self.read_series(point).and_then(|()| self.read_fields(point)).and_then(|()| self.read_time(point));
+    /// The measurement and tags of the next line, if that is valid: the text before the first space without an escape.
+    pub(super) fn series_text(&self) -> &'a [u8] {
+        let mut end = 0;
+        while let Some(found) = memchr::memchr3(b' ', b'\n', b'\\', &self.rest[end..]) {
+            end += found;
+            match self.rest[end..] {
+                [b'\\', b' ' | b'\\', ..] => end += 2,
+                [b'\\', ..] => end += 1,
+                _ => return &self.rest[..end],
+            }
+        }
+        self.rest
+    }
+
+    /// Reads the tags of a [`Self::series_text`].
+    pub(super) fn tags(mut self, tags: &mut Tags<'a>) -> Result<(), LineError<'a>> {
+        self.name(false)?;
+        self.read_tags(tags)
+    }
+
+    /// Reads a line. If the caller has found its [`Self::series_text`] valid, it passes its length.
+    pub(super) fn read(&mut self, point: &mut Point<'a>, series_length: Option<usize>) -> Result<(), LineError<'a>> {
+        let series = self.read_series(point, series_length);
+        let result = series.and_then(|()| self.read_fields(point)).and_then(|()| self.read_time(point));
         if result.is_err() {
             self.skip_line();
         }
@@ -75,18 +109,26 @@ impl<'a> Lines<'a> {
         }
     }
 
-    fn read_series(&mut self, point: &mut Point<'a>) -> Result<(), LineError<'a>> {
+    fn read_series(&mut self, point: &mut Point<'a>, length: Option<usize>) -> Result<(), LineError<'a>> {
         let line = self.rest;
         point.measurement = self.name(false)?;
-        point.tags.clear();
-        while self.eat(b',') {
-            let key = self.key("expected tag=value", point.tags.len())?;
-            point.tags.push((key, self.name(false)?));
+        match length {
+            Some(length) => self.rest = &line[length..],
+            None => self.read_tags(&mut Tags::new())?,
         }
         match self.take_until(|byte| !matches!(byte, b' ' | b'\t')) {
             [] => Err(LineError("expected a space and fields after the measurement and tags", line)),
             _ => Ok(()),
         }
+    }
+
+    fn read_tags(&mut self, tags: &mut Tags<'a>) -> Result<(), LineError<'a>> {
+        tags.clear();
+        while self.eat(b',') {
+            let key = self.key("expected tag=value", tags.len())?;
+            tags.push((key, self.name(false)?));
+        }
+        Ok(())
     }
 
     fn read_fields(&mut self, point: &mut Point<'a>) -> Result<(), LineError<'a>> {
@@ -112,7 +154,7 @@ impl<'a> Lines<'a> {
         let mut ahead = Self::new(self.rest);
         point.time = match ahead.take_until(|byte| matches!(byte, b'\n' | b'\r')).trim_ascii() {
             [] => None,
-            text => Some(parse(text).ok_or(LineError("expected an integer timestamp or the line's end", text))?),
+            text => Some(integer(text).ok_or(LineError("expected an integer timestamp or the line's end", text))?),
         };
         *self = ahead;
         Ok(())
@@ -130,6 +172,7 @@ impl<'a> Lines<'a> {
     fn name(&mut self, is_key: bool) -> Result<Cow<'a, str>, LineError<'a>> {
         let (input, mut end, mut has_escapes) = (self.rest, 0, false);
         loop {
+            end += input[end..].iter().take_while(|byte| !ENDS_PLAIN_TEXT[usize::from(**byte)]).count();
             match input[end..] {
                 [b'\\', b',' | b' ' | b'=' | b'\\', ..] => (end, has_escapes) = (end + 2, true),
                 [] | [b',' | b' ' | b'\n', ..] => break,
@@ -182,14 +225,18 @@ fn unquoted_value(text: &[u8]) -> Option<f64> {
     match text {
         b"t" | b"T" | b"true" | b"True" | b"TRUE" => Some(1.0),
         b"f" | b"F" | b"false" | b"False" | b"FALSE" => Some(0.0),
-        [digits @ .., b'i'] => parse::<i64>(digits).map(|n| n as f64),
+        [digits @ .., b'i'] => integer(digits).map(|n| n as f64),
         [digits @ .., b'u'] => parse::<u64>(digits).map(|n| n as f64),
         _ => finite(text),
     }
 }
 
 fn finite(text: &[u8]) -> Option<f64> {
-    parse::<f64>(text).filter(|v| v.is_finite())
+    plain_integer(text).map(|n| n as f64).or_else(|| parse::<f64>(text).filter(|v| v.is_finite()))
+}
+
+fn integer(text: &[u8]) -> Option<i64> {
+    plain_integer(text).or_else(|| parse(text))
 }
 
 fn parse<T: FromStr>(text: &[u8]) -> Option<T> {

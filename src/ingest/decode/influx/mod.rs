@@ -10,9 +10,10 @@ use std::borrow::Cow;
 
 use hashbrown::{HashMap, HashSet};
 
-use self::lines::{LineError, Lines, Point};
+use self::lines::{LineError, Lines, Point, Tags};
 use super::DecodeLimits;
 use crate::limits::admit::describe;
+use metrolith_formats::known::{KnownSeries, TenantCache};
 use metrolith_model::labels::push_canonical;
 use metrolith_model::{Batch, BatchBuilder, Labels, METRIC_NAME, SampleRow};
 
@@ -34,6 +35,17 @@ pub struct Options {
     /// Whether the field `value` is named after its measurement alone.
     pub has_bare_value: bool,
     pub limits: DecodeLimits,
+    /// Knows the tags of earlier lines, and learns those of this body.
+    pub cache: TenantCache,
+}
+
+impl Options {
+    /// Names every option that [`tag_labels`] reads.
+    fn known_series(&self) -> KnownSeries {
+        let format = if self.tells_senders_apart { "Influx, with senders apart" } else { "Influx" };
+        let destination = self.destination.iter().flat_map(|(name, value)| [name.as_str(), value]);
+        self.cache.begin([format, self.extra_labels.canonical()].into_iter().chain(destination))
+    }
 }
 
 /// What was left out of the batch.
@@ -64,16 +76,19 @@ pub fn unit_ns(precision: &str) -> Option<i64> {
 /// Adds the valid lines of `body` to `builder`. Fails only if the batch grows beyond the limits.
 pub fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder) -> Result<Report, String> {
     let (mut lines, mut point, mut labels) = (Lines::new(body), Point::default(), SeriesLabels::default());
+    let (mut known, mut tags) = (options.known_series(), Tags::new());
     let (mut report, DecodeLimits { series, text_bytes, .. }) = (Report::default(), &options.limits);
     let mut fractions = Vec::new();
     while let Some(line) = lines.seek() {
-        let time = lines.read(&mut point).and_then(|()| {
+        let text = lines.series_text();
+        let line_tags = known.labels(text, 0, || tag_labels(text, &mut tags, options));
+        let time = lines.read(&mut point, line_tags.is_ok().then_some(text.len())).and_then(|()| {
             if point.fields.iter().all(|(_, value)| value.is_none()) {
                 report.text_fields += point.fields.len() as u64;
                 return Err(LineError("only numbers and booleans are stored, and the line has none", line));
             }
-            let time = labels.set_tags(&mut point, options).and_then(|()| time_ms(point.time, options));
-            time.map_err(|fault| LineError(fault, line))
+            labels.set_tags(line_tags.map_err(|fault| LineError(fault, line))?);
+            time_ms(point.time, options).map_err(|fault| LineError(fault, line))
         });
         let Ok((t, fraction_ns)) =
             time.inspect_err(|error| report.add_invalid(&body[..body.len() - line.len()], error))
@@ -87,7 +102,7 @@ pub fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder) -> Res
             };
             fractions.push(fraction_ns);
             labels.set_name(&point.measurement, field, options);
-            builder.float(SampleRow { t, v, start: 0 }).end_counted_series(&labels.canonical, point.tags.len() + 1);
+            builder.float(SampleRow { t, v, start: 0 }).end_counted_series(&labels.canonical, labels.count);
             // Every field repeats the tags, so a small body can make a huge batch.
             if builder.batch.series.len() > *series || builder.batch.labels.len() > *text_bytes {
                 return Err(format!(
@@ -144,6 +159,27 @@ fn time_ms(time: Option<i64>, options: &Options) -> Result<(i64, i64), &'static 
     Ok((time_ns.div_euclid(1_000_000), time_ns.rem_euclid(1_000_000)))
 }
 
+/// The labels that the fields of a line share. `tags` only lends its allocation.
+fn tag_labels<'a>(series: &'a [u8], tags: &mut Tags<'a>, options: &'a Options) -> Result<Labels, &'static str> {
+    Lines::new(series).tags(tags).map_err(|LineError(fault, _)| fault)?;
+    tags.retain(|(_, value)| !value.is_empty());
+    for (name, value) in options.destination.iter().filter(|(_, value)| !value.is_empty()) {
+        let mut name = Cow::from(name);
+        while options.tells_senders_apart && tags.iter().any(|(tag, own)| *tag == name && own != value) {
+            name = format!("influx_{name}").into();
+        }
+        tags.insert(0, (name, value.into()));
+    }
+    tags.extend(options.extra_labels.iter().map(|(name, value)| (name.into(), value.into())));
+    if tags.iter().any(|(name, _)| name == METRIC_NAME) {
+        return Err("a tag must not be named __name__");
+    }
+    // The sort is stable, so the last tag of a name wins.
+    tags.sort_by(|a, b| a.0.cmp(&b.0));
+    let distinct = tags.chunk_by(|a, b| a.0 == b.0).filter_map(|equal| equal.last());
+    Ok(Labels::from_sorted(distinct.map(|(name, value)| (&**name, &**value))))
+}
+
 /// Writes the label sets of a line's fields, which differ only in the metric name.
 #[derive(Default)]
 struct SeriesLabels {
@@ -152,31 +188,19 @@ struct SeriesLabels {
     after: String,
     name: String,
     canonical: String,
+    count: usize,
 }
 
 impl SeriesLabels {
-    fn set_tags<'a>(&mut self, point: &mut Point<'a>, options: &'a Options) -> Result<(), &'static str> {
-        let tags = &mut point.tags;
-        tags.retain(|(_, value)| !value.is_empty());
-        for (name, value) in options.destination.iter().filter(|(_, value)| !value.is_empty()) {
-            let mut name = Cow::from(name);
-            while options.tells_senders_apart && tags.iter().any(|(tag, own)| *tag == name && own != value) {
-                name = format!("influx_{name}").into();
-            }
-            tags.insert(0, (name, value.into()));
+    fn set_tags(&mut self, tags: &Labels) {
+        let mut rest = tags.iter();
+        while rest.clone().next().is_some_and(|(name, _)| name < METRIC_NAME) {
+            rest.next();
         }
-        tags.extend(options.extra_labels.iter().map(|(name, value)| (name.into(), value.into())));
-        // The sort is stable, so the last tag of a name wins.
-        tags.sort_by(|a, b| a.0.cmp(&b.0));
-        self.before.clear();
-        self.after.clear();
-        for (name, value) in tags.chunk_by(|a, b| a.0 == b.0).filter_map(|equal| equal.last()) {
-            if name == METRIC_NAME {
-                return Err("a tag must not be named __name__");
-            }
-            push_canonical(if **name < *METRIC_NAME { &mut self.before } else { &mut self.after }, name, value);
-        }
-        Ok(())
+        let (before, after) = tags.canonical().split_at(tags.canonical().len() - rest.rest().len());
+        before.clone_into(&mut self.before);
+        after.clone_into(&mut self.after);
+        self.count = tags.len() + 1;
     }
 
     fn set_name(&mut self, measurement: &str, field: &str, options: &Options) {

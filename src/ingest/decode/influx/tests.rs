@@ -5,6 +5,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
 use super::*;
+use metrolith_formats::known::SeriesCache;
 use metrolith_model::TenantId;
 
 type Samples = Vec<(Labels, i64, f64)>;
@@ -132,6 +133,72 @@ fn random_points_are_read_back_and_damaged_ones_do_no_harm() {
             let [a, b, end] = [(); 3].map(|()| rng.random_range(0..damaged.len()));
             damaged.swap(a, b);
             decode_arbitrary(&damaged[..end]);
+        }
+    }
+}
+
+/// The samples, and the faults of invalid lines without their numbers.
+fn results(body: &str, options: &Options) -> (Samples, Vec<String>) {
+    let (samples, report) = decoded(body.as_bytes(), options);
+    (samples, report.examples.iter().map(|example| example.split_once(": ").unwrap().1.to_owned()).collect())
+}
+
+#[test]
+fn a_shared_cache_of_any_size_changes_no_sample_and_no_error() {
+    const SERIES: [&str; 11] = [
+        "m",
+        "mm",
+        "m,A=1",
+        "m,A=1,db=b",
+        "m,A=1\\",
+        "m,A=1\\\\",
+        "m,A=1\\ x",
+        "m\\,A=1",
+        "m,A",
+        "m,__name__=x",
+        ",A=1",
+    ];
+    const RESTS: [&str; 6] = [" f=1", " value=2,g=3i 5", "  f=1", " s=\"x\"", " f=x", ""];
+    for seed in 0..200 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let cache = SeriesCache::new([0, 2000, 1 << 20][seed as usize % 3]).of(&TenantId::anonymous());
+        for _ in 0..40 {
+            let mut pick = |words: &[&str]| words[rng.random_range(0..words.len())].to_owned();
+            let lines = [(); MAX_EXAMPLES].map(|()| pick(&SERIES) + &pick(&RESTS) + "\n");
+            let (destination, extra) = ((pick(&["db", "A"]), pick(&["a", "b"])), pick(&["", "2"]));
+            let (tells_senders_apart, has_bare_value) = rng.random();
+            let options = |cache| Options {
+                destination: vec![destination.clone()],
+                tells_senders_apart,
+                extra_labels: Labels::from_pairs([("A", &extra)]),
+                has_bare_value,
+                cache,
+                ..Options::default()
+            };
+            let alone = lines.iter().map(|line| results(line, &options(TenantCache::default())));
+            let (samples, faults): (Vec<_>, Vec<_>) = alone.unzip();
+            let shared = results(&lines.concat(), &options(cache.clone()));
+            assert_eq!(shared, (samples.concat(), faults.concat()), "seed {seed}: {lines:?}");
+        }
+    }
+}
+
+#[test]
+fn the_text_of_a_series_ends_where_its_tags_do() {
+    const CHARS: &[u8] = b"aa ,=\\\n";
+    let mut rng = StdRng::seed_from_u64(1);
+    for _ in 0..20_000 {
+        let line = Vec::from_iter((0..10).map(|_| CHARS[rng.random_range(0..CHARS.len())]).chain(*b" f=1"));
+        let read = |series_length| {
+            let (mut lines, mut point) = (Lines::new(&line), Point::default());
+            let fault = lines.read(&mut point, series_length).err().map(|error| error.to_string());
+            (fault, point.measurement, point.fields, lines.seek())
+        };
+        let series = Lines::new(&line).series_text();
+        if Lines::new(series).tags(&mut Tags::new()).is_ok() {
+            assert_eq!(read(Some(series.len())), read(None), "{:?}", String::from_utf8_lossy(&line));
+        } else {
+            assert!(read(None).0.is_some(), "{:?}", String::from_utf8_lossy(&line));
         }
     }
 }

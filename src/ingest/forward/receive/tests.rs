@@ -124,6 +124,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
         gate: Gate::new(gate_options, metrics.clone()),
         budgets,
         decoders: DecoderPool::new(2),
+        series_cache: Default::default(),
         decode_limits: DecodeLimits::default(),
         clock: clock(),
         metrics,

@@ -97,7 +97,7 @@ fn split_field<'a>(text: &'a [u8], separators: &[u8]) -> Result<Split<'a>, BadQu
 /// which is not valid CSV.
 fn split_json_string<'a>(text: &'a [u8], separators: &[u8]) -> Option<Split<'a>> {
     let (escaped, rest) = split_string(text).ok()?;
-    Some((json::unescape(escaped).ok()?.into(), after_separator(rest, separators).ok()?))
+    Some((json::unescape(escaped).ok()?, after_separator(rest, separators).ok()?))
 }
 
 /// `rest` starts after the opening quote.
