@@ -79,11 +79,13 @@ impl Labels {
         })
     }
 
+    #[inline]
     pub fn canonical(&self) -> &str {
         &self.0
     }
 
     /// Name and value pairs in order of name.
+    #[inline]
     pub fn iter(&self) -> LabelIter<'_> {
         LabelIter { rest: &self.0 }
     }
@@ -138,6 +140,7 @@ impl Labels {
 
 /// Rounds up to a jemalloc size class; there are four per power of two. This adds up to 25% for long labels, which
 /// memory budgets must account for.
+#[inline]
 fn allocation_size(bytes: usize) -> usize {
     bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(16))
 }
@@ -268,11 +271,13 @@ pub struct LabelIter<'a> {
 
 impl<'a> LabelIter<'a> {
     /// Iterates over a canonical form that is not (yet) a [`Labels`].
+    #[inline]
     pub fn over(canonical: &'a str) -> Self {
         Self { rest: canonical }
     }
 
     /// The canonical form of the remaining labels.
+    #[inline]
     pub fn rest(&self) -> &'a str {
         self.rest
     }
@@ -299,12 +304,20 @@ impl Ord for Labels {
         // Series that are sorted together share most labels, which a comparison of whole words skips fastest.
         let [own, others] = [self, other].map(|labels| labels.0.as_bytes().as_chunks::<8>().0);
         let common = 8 * own.iter().zip(others).take_while(|(a, b)| a == b).count();
-        let (mut pairs, mut at) = (self.iter(), 0);
-        while pairs.next().is_some() && self.0.len() - pairs.rest.len() <= common {
-            at = self.0.len() - pairs.rest.len();
+        let mut at = 0;
+        while let Some(end) = end_of_short_label(&self.0.as_bytes()[..common], at) {
+            at = end;
         }
         LabelIter::over(&self.0[at..]).cmp(LabelIter::over(&other.0[at..]))
     }
+}
+
+/// The end of the label at `start`, if that lies in `canonical` and has no long part.
+#[inline(always)]
+fn end_of_short_label(canonical: &[u8], start: usize) -> Option<usize> {
+    let end_of_part =
+        |at: usize| canonical.get(at).filter(|len| **len < LONG_LENGTH_MARKER).map(|len| at + 1 + usize::from(*len));
+    end_of_part(end_of_part(start)?).filter(|end| *end <= canonical.len())
 }
 
 impl PartialOrd for Labels {

@@ -32,6 +32,7 @@ pub mod histogram;
 pub mod hours;
 pub mod ids;
 mod label_filter;
+pub mod label_ranks;
 pub mod labels;
 pub mod matcher;
 pub mod number;

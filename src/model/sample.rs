@@ -16,6 +16,7 @@ pub fn stale_nan() -> f64 {
 }
 
 /// Whether `v` is the stale marker (any other NaN is an ordinary value).
+#[inline]
 pub fn is_stale(v: f64) -> bool {
     v.to_bits() == STALE_NAN_BITS
 }

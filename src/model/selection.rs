@@ -48,6 +48,7 @@ impl SampleSelection {
     }
 
     /// Whether the query reads only the newest sample in the range.
+    #[inline]
     pub fn is_newest_only(&self) -> bool {
         let covers_range =
             |w: ReadWindows| w.end >= self.range.end && w.end.saturating_sub(w.length) < self.range.start;

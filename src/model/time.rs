@@ -42,11 +42,13 @@ impl TimeRange {
         Self { start: i64::MIN, end: i64::MAX }
     }
 
+    #[inline]
     pub fn contains(&self, t: i64) -> bool {
         self.start <= t && t <= self.end
     }
 
     /// Whether the two ranges share a timestamp.
+    #[inline]
     pub fn overlaps(&self, other: &TimeRange) -> bool {
         self.start <= other.end && other.start <= self.end
     }
@@ -91,6 +93,7 @@ impl StepGrid {
     }
 
     /// The timestamp of step `i`.
+    #[inline]
     pub fn at(&self, i: usize) -> i64 {
         self.start + i as i64 * self.step
     }

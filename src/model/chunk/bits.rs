@@ -140,6 +140,7 @@ impl<'a> BitReader<'a> {
 
 /// The last bytes of `data` from `byte` on, left-aligned. As a method, it would keep the reader out of registers.
 #[cold]
+#[inline]
 fn tail(data: &[u8], byte: usize) -> u64 {
     let rest = data.get(byte..).unwrap_or_default();
     if let Some(last) = data.last_chunk() {

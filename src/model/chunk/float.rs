@@ -91,11 +91,13 @@ impl FloatEncoder {
         usize::from(self.count)
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Timestamp of the newest sample ever appended, including finished chunks; initially `i64::MIN`.
+    #[inline]
     pub fn last_t(&self) -> i64 {
         self.t
     }
@@ -113,6 +115,7 @@ impl FloatEncoder {
     }
 
     /// Timestamp of the oldest sample, if any.
+    #[inline]
     pub fn first_t(&self) -> Option<i64> {
         self.buf.get(8..HEADER_LEN).and_then(|b| b.first_chunk::<8>()).map(|b| i64::from_le_bytes(*b))
     }

@@ -56,6 +56,7 @@ impl ChunkCursor {
         chunks.iter().map(|(_, chunk)| chunk)
     }
 
+    #[inline]
     fn floats(&self) -> &[(i64, f64)] {
         if let Unread::Floats(floats) = &self.0 { floats } else { &[] }
     }

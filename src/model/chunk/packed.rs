@@ -101,6 +101,7 @@ impl Chunk {
         prefetch(&self.0[..HEADER_LEN]);
     }
 
+    #[inline]
     pub fn kind(&self) -> ChunkKind {
         match self.0[0] & !HAS_STARTS {
             2 => ChunkKind::IntegerHistogram,
@@ -115,6 +116,7 @@ impl Chunk {
         usize::from(u16::from_le_bytes([self.0[2], self.0[3]]))
     }
 
+    #[inline]
     fn span(&self) -> u32 {
         u32::from_le_bytes([self.0[4], self.0[5], self.0[6], self.0[7]])
     }

@@ -134,6 +134,7 @@ impl HistogramRuns {
         self.timestamps.len()
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.timestamps.is_empty()
     }
