@@ -59,7 +59,6 @@ impl Source for HeadSource {
         let series = found.into_iter().map(|s| SelectedSeries {
             labels: s.labels.clone(),
             place: 0,
-            partition: 0,
             batch: 0,
             cursor: Box::new(HeadCursor(s.into_cursor())),
         });
@@ -78,7 +77,7 @@ impl Source for PackedSource<'_> {
             let found = self.0.select_packed(&request.matchers, request.sight).await;
             let mut collector = SeriesCollector::default();
             collector.add_block((1, 1), found.map_err(|e| Error::new(e.kind(), e.to_string()))?);
-            Ok(SeriesSet { series: collector.into_series(|_| 0), warnings: Vec::new() })
+            Ok(SeriesSet { series: collector.into_sorted(), warnings: Vec::new() })
         })
     }
 }
@@ -108,7 +107,6 @@ impl Source for BlockSource {
             let series = found.into_iter().map(|s| SelectedSeries {
                 labels: s.labels,
                 place: 0,
-                partition: 0,
                 batch: 0,
                 cursor: Box::new(DecodedCursor(Some(s.samples))),
             });

@@ -85,6 +85,17 @@ pub fn cores() -> usize {
     if rng::is_seeded() { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) }
 }
 
+/// Makes this thread give way to the others, until it ends. Only Linux has a priority for each thread.
+pub fn lower_priority() {
+    /// A third of the weight. With much less, a thread that is preempted under a lock would hold up writes.
+    #[cfg(target_os = "linux")]
+    const NICENESS: i32 = 5;
+    #[cfg(target_os = "linux")]
+    if let Err(error) = rustix::process::nice(NICENESS) {
+        tracing::debug!(%error, "cannot lower the priority of a thread");
+    }
+}
+
 /// How long the average async worker has had tasks to run. In a simulation, they take no time.
 pub fn busy_time() -> Duration {
     if rng::is_seeded() {

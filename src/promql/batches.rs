@@ -1,6 +1,6 @@
 //! Selections that storage hands over in batches, because they are too large to hold at once.
 //!
-//! *Invariants:* the batches of a request together equal its [`SeriesSet`]. Each is sorted by labels, and all its series
+//! *Invariants:* the batches of a request together equal its [`SeriesSet`]. Each is sorted like that, and all its series
 //! precede those of the next batch in reading order (`SelectedSeries::place`).
 //!
 //! *Not here:* consuming batches (`exec::pipeline::pass`), producing them (`query::storage::scan`).

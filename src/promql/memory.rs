@@ -167,12 +167,11 @@ impl Source for MemorySource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async move {
             let matching = self.series.iter().filter(|(l, _)| all_match(&request.matchers, l.canonical()));
-            // This source has no storage order (`place`), one partition and no decode batches, so all three are 0.
+            // This source has no storage order (`place`) and no decode batches, so both are 0.
             // `sight` is the selection of samples that the query reads.
             let series = matching.map(|(labels, samples)| SelectedSeries {
                 labels: labels.clone(),
                 place: 0,
-                partition: 0,
                 batch: 0,
                 cursor: Box::new(MemoryCursor { samples: Arc::clone(samples), selection: request.sight, done: false }),
             });

@@ -68,12 +68,9 @@ pub trait SampleCursor: Send {
 
 pub struct SelectedSeries {
     pub labels: Labels,
-    /// Position in storage; reading in ascending order is cheapest. The relative order of two series must depend only
-    /// on their labels. A source that reads just as cheaply in label order sets 0 for all series.
+    /// Position in storage; reading in ascending order is cheapest. In a sorted set, the relative order of two
+    /// series must depend only on their labels. A source that reads just as cheaply in the set's order sets 0 for all.
     pub place: u32,
-    /// The storage partition, which must depend only on the labels; 0 if there is only one. Partitions are aggregated
-    /// separately, so each yields the same partial result on any cluster node.
-    pub partition: u32,
     /// Number of the decode batch; 0 if the series is decoded individually. Series that have the same number and are
     /// adjacent by `place` are decoded together, so one thread should read them.
     pub batch: u32,
@@ -83,8 +80,8 @@ pub struct SelectedSeries {
 impl SelectedSeries {
     /// Duplicates the series for a second reader. Only valid before the first read.
     pub fn fork(&self) -> Self {
-        let Self { labels, place, partition, batch, cursor } = self;
-        Self { labels: labels.clone(), place: *place, partition: *partition, batch: *batch, cursor: cursor.fork() }
+        let Self { labels, place, batch, cursor } = self;
+        Self { labels: labels.clone(), place: *place, batch: *batch, cursor: cursor.fork() }
     }
 }
 
@@ -102,7 +99,7 @@ pub trait Source: Send + Sync {
     /// Returns all matching series with their samples in the range. Series without such samples may be omitted.
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>>;
 
-    /// Like [`Source::select`], for series that are only counted. Their order and partitions are unspecified.
+    /// Like [`Source::select`], for series that are only counted. Their order is unspecified.
     fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         self.select(request)
     }

@@ -203,6 +203,9 @@ impl<'a> RandomScheduler<'a> {
             all.retain(|series| all_match(read.narrowing, series.labels.canonical()));
             self.has_narrowed |= all.len() < before;
         }
+        if let Some(part) = read.part.as_ref().filter(|_| self.flip()) {
+            all.retain(|series| part.may_have(&mut series.labels.iter(), &mut String::new()));
+        }
         if let Some(names) = read.labels.as_ref().filter(|_| self.flip()) {
             for series in all.iter_mut() {
                 series.labels = Labels::from_sorted(series.labels.iter().filter(|(name, _)| names.contains(name)));

@@ -22,7 +22,7 @@ use metrolith_model::labels::series_hash;
 use metrolith_model::{BlockName, Epoch, Histogram, Labels, ShardId, TenantId, is_stale};
 use metrolith_promql::memory::Point;
 use metrolith_promql::source::{SelectRequest, SeriesSet, Source};
-use metrolith_query::storage::gather::{SeriesCollector, in_any_order};
+use metrolith_query::storage::gather::SeriesCollector;
 use metrolith_storage::block::{BlockReader, StoredFile, StoredKind};
 use metrolith_storage::head::{Head, HeadOptions, Verdict};
 
@@ -175,18 +175,14 @@ impl StoredSource {
 
 impl Source for StoredSource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        Box::pin(async move {
-            Ok(SeriesSet { series: self.collect(request).await?.into_series(|_| 0), warnings: Vec::new() })
-        })
+        Box::pin(
+            async move { Ok(SeriesSet { series: self.collect(request).await?.into_sorted(), warnings: Vec::new() }) },
+        )
     }
 
     fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async move {
-            if !self.blocks.is_empty() {
-                return self.select(request).await;
-            }
-            let series = in_any_order(vec![self.head.select(&self.tenant, &request.matchers, request.sight)]);
-            Ok(SeriesSet { series, warnings: Vec::new() })
+            Ok(SeriesSet { series: self.collect(request).await?.into_reading_order(), warnings: Vec::new() })
         })
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use crate::functions::window::{ABSENT, is_absent};
 use metrolith_model::histogram::reuse;
+use metrolith_model::simd::vectorised;
 use metrolith_model::{Histogram, Labels};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -104,7 +105,15 @@ impl Column {
     /// Number of samples; a histogram counts as one sample per 16 bytes.
     pub fn samples(&self) -> usize {
         let histograms: usize = self.histograms.iter().map(|(_, h)| h.used_bytes().div_ceil(16)).sum();
-        self.values.iter().filter(|v| !is_absent(**v)).count() + histograms
+        self.floats() + histograms
+    }
+
+    /// The number of steps with a float.
+    pub(crate) fn floats(&self) -> usize {
+        vectorised(
+            #[inline(always)]
+            || self.values.iter().filter(|v| !is_absent(**v)).count(),
+        )
     }
 
     /// Bytes held (histograms are shared and count once for each reference).

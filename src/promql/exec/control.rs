@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use super::column::Column;
 use super::counts::SampleCounts;
 use super::error::{Error, SHORT_LIVED};
-use crate::functions::window::is_absent;
 use metrolith_model::error;
 use metrolith_model::work_limit;
 
@@ -158,7 +157,7 @@ impl Budget {
         let Some(limit) = self.absent.as_mut().filter(|limit| limit.steps == column.values.len()) else {
             return Ok(());
         };
-        let absent = column.values.iter().filter(|v| is_absent(**v)).count().saturating_sub(column.histograms.len());
+        let absent = (column.values.len() - column.floats()).saturating_sub(column.histograms.len());
         // Slices select the series again, which is worth it only if they save three quarters.
         if 4 * absent >= 3 * limit.steps {
             let left = limit.bytes_left.checked_sub(absent * size_of::<f64>());

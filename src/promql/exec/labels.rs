@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use super::column::Series;
 use super::control::Budget;
@@ -70,7 +70,7 @@ impl KeyLabels {
         self.only && self.names.is_empty()
     }
 
-    fn keeps(&self, name: &str) -> bool {
+    pub(crate) fn keeps(&self, name: &str) -> bool {
         // Most names differ in length, which `==` checks first, so a short list is scanned faster than bisected.
         let is_listed = match self.names.len() {
             0..=8 => self.names.iter().any(|n| **n == *name),
@@ -179,9 +179,11 @@ pub fn merge_steps(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Serie
 
 /// Whether two series have the same labels.
 pub fn has_equal(series: &[Series], budget: &mut Budget) -> Result<bool, Error> {
-    let mut index = KeyIndex::default();
+    budget.check_fits(series.len() * KEY_BYTES)?;
+    let mut seen = HashSet::with_capacity(series.len());
     for s in series {
-        if !index.number(s.labels.canonical(), budget)?.1 {
+        budget.check()?;
+        if !seen.insert(s.labels.canonical()) {
             return Ok(true);
         }
     }

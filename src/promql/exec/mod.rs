@@ -157,6 +157,10 @@ impl Engine {
         Self { helpers, ..self }
     }
 
+    pub fn helpers(&self) -> &Helpers {
+        &self.helpers
+    }
+
     /// Measures every expression, if `profiler` is set. The engine then uses no helpers, so that the times add up.
     pub fn with_profiler(self, profiler: Option<Arc<Profiler>>) -> Self {
         let helpers = if profiler.is_some() { Arc::default() } else { self.helpers };

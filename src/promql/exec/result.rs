@@ -11,7 +11,7 @@ use super::control::Budget;
 use super::counts::SampleCounts;
 use super::error::Error;
 use super::labels::{drop_reserved, has_equal, merge_equal};
-use super::sort::sorted;
+use super::sort::sorted_by_labels;
 use crate::annotations::Annotations;
 use crate::functions::window::is_absent;
 use metrolith_model::{Labels, StepGrid};
@@ -86,7 +86,7 @@ pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut B
     match value {
         Value::Text(text) => Ok(QueryValue::String(grid.start, text)),
         Value::Matrix(series) => {
-            let series = sorted(series, |a, b| a.labels.cmp(&b.labels), budget)?;
+            let series = sorted_by_labels(series, |s| &s.labels, budget)?;
             Ok(QueryValue::Matrix(merge_matrix(series)?))
         }
         Value::Scalar(column) if instant => Ok(QueryValue::Scalar(grid.start, column.at(0))),
@@ -98,18 +98,21 @@ pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut B
         Value::Vector(vector) => {
             let mut series = remove_names(vector.series, budget)?;
             if instant {
-                if has_equal(&series, budget)? {
+                let has_duplicates = if vector.ordered {
+                    has_equal(&series, budget)?
+                } else {
+                    series = sorted_by_labels(series, |s| &s.labels, budget)?;
+                    series.array_windows().any(|[a, b]| a.labels == b.labels)
+                };
+                if has_duplicates {
                     return Err(Error::same_labels());
-                }
-                if !vector.ordered {
-                    series = sorted(series, |a, b| a.labels.cmp(&b.labels), budget)?;
                 }
                 budget.hold(0, series.len() * size_of::<InstantSample>())?;
                 let samples = series.into_iter().filter_map(|s| instant_sample(s, grid.start));
                 return Ok(QueryValue::Vector(samples.collect()));
             }
             series = merge_equal(series, budget)?;
-            series = sorted(series, |a, b| a.labels.cmp(&b.labels), budget)?;
+            series = sorted_by_labels(series, |s| &s.labels, budget)?;
             let mut matrix = Vec::with_capacity(series.len());
             for s in series {
                 budget.check()?;
@@ -170,8 +173,9 @@ fn instant_sample(series: Series, t: i64) -> Option<InstantSample> {
 }
 
 fn range_series(series: Series, grid: StepGrid) -> RangeSeries {
+    let mut floats = Vec::with_capacity(series.column.floats());
     let Column { values, histograms } = series.column;
-    let floats = values.iter().enumerate().filter(|(_, v)| !is_absent(**v)).map(|(i, v)| (grid.at(i), *v)).collect();
+    floats.extend(values.iter().enumerate().filter(|(_, v)| !is_absent(**v)).map(|(i, v)| (grid.at(i), *v)));
     let histograms = histograms.into_iter().map(|(i, h)| (grid.at(i as usize), h)).collect();
     RangeSeries { labels: series.labels, floats, histograms }
 }

@@ -1,6 +1,6 @@
 //! Cancellable sorting.
 //!
-//! *Invariants:* the sort is stable. At most [`RUN_LEN`] elements are sorted or merged between cancellation checks.
+//! *Invariants:* the sort is stable. At most [`RUN_LEN`] elements are compared or merged between cancellation checks.
 //!
 //! *Not here:* the comparators (`functions::label`, `functions::quantile`).
 
@@ -8,9 +8,32 @@ use std::cmp::Ordering;
 
 use super::control::Budget;
 use super::error::Error;
+use metrolith_model::Labels;
+use metrolith_model::label_ranks::{RankedLabels, arrange};
 
 /// Number of elements sorted between cancellation checks.
 const RUN_LEN: usize = 8192;
+
+/// Fewer label sets are compared faster than they are ranked.
+const MIN_RANKED: usize = 256;
+/// The ranks of fifteen labels, and the entries that sort them.
+const RANKED_BYTES: usize = 96;
+
+/// Like [`sorted`], by labels. Many are sorted by their ranks, which is several times as fast and is not interrupted.
+pub fn sorted_by_labels<T>(items: Vec<T>, labels: fn(&T) -> &Labels, budget: &mut Budget) -> Result<Vec<T>, Error> {
+    if items.is_sorted_by_key(labels) {
+        return Ok(items);
+    }
+    if items.len() >= MIN_RANKED {
+        budget.check()?;
+        budget.check_fits(items.len() * (RANKED_BYTES + size_of::<Option<T>>()))?;
+        let order = RankedLabels::new(&Vec::from_iter(items.iter().map(labels))).map(|ranked| ranked.label_order());
+        if let Some(order) = order {
+            return Ok(arrange(items, &order));
+        }
+    }
+    sorted(items, |a, b| labels(a).cmp(labels(b)), budget)
+}
 
 /// Sorts `items`; fails early if the query is cancelled.
 pub fn sorted<T>(
@@ -85,6 +108,20 @@ mod tests {
             let mut want = items.clone();
             want.sort_by_key(|i| i.0);
             assert_eq!(sorted(items, |a, b| a.0.cmp(&b.0), &mut budget).unwrap(), want);
+        }
+    }
+
+    #[test]
+    fn labels_sort_alike_by_ranks_and_by_text() {
+        let mut budget = Budget::new(Limits::default(), &CancelToken::default(), None);
+        // With 3,000 values in each label, too few pairs are shared for ranks.
+        for (count, values) in [(MIN_RANKED - 1, 7), (3000, 7), (3000, 3000)] {
+            let labels =
+                |n: usize| [("a", n * 11 % values), ("b", n * 13 % (values + 1))].map(|(k, v)| (k, v.to_string()));
+            let items = Vec::from_iter((0..count).map(|n| (Labels::from_pairs(labels(n)), n)));
+            let mut expected = items.clone();
+            expected.sort();
+            assert_eq!(sorted_by_labels(items, |(labels, _)| labels, &mut budget).unwrap(), expected);
         }
     }
 

@@ -16,15 +16,23 @@ pub fn nan_first(a: &f64, b: &f64) -> Ordering {
     }
 }
 
-/// The `q`-quantile of `values`, interpolated between the two nearest ranks. Sorts `values` in place.
+/// The `q`-quantile of `values`, interpolated between the two nearest ranks. Reorders `values`.
 pub fn quantile(q: f64, values: &mut [f64]) -> f64 {
-    values.sort_unstable_by(order);
+    if (0.0..=1.0).contains(&q) && !values.is_empty() {
+        // Only the two nearest ranks need their places.
+        let lower = (q * (values.len() as f64 - 1.0)) as usize;
+        let (_, _, higher) = values.select_nth_unstable_by(lower, order);
+        if !higher.is_empty() {
+            higher.select_nth_unstable_by(0, order);
+        }
+    }
     of_sorted(q, values)
 }
 
 /// Like [`nan_first`], with −0 before +0, so that the sign of a quantile does not depend on the order of its input.
+#[inline]
 pub(super) fn order(a: &f64, b: &f64) -> Ordering {
-    nan_first(a, b).then_with(|| a.total_cmp(b))
+    b.is_nan().cmp(&a.is_nan()).then(a.total_cmp(b))
 }
 
 /// Like [`quantile`], for values in [`order`].

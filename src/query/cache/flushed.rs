@@ -3,7 +3,7 @@
 //! *Terms:* the *span* of an entry is the range of its selector, widened to round times so that a range that moves
 //! with the clock finds it again.
 //!
-//! *Invariants:* a select gives the same samples, order and partitions with an entry as without.
+//! *Invariants:* a select gives the same samples and order with an entry as without.
 //!
 //! *Not here:* when an entry is built (`query::cache::repeated`), reading the blocks (`storage::scan`).
 
@@ -16,16 +16,17 @@ use hashbrown::HashMap;
 use super::repeated::key_of;
 use crate::jobs::budget::QueryBudget;
 use crate::jobs::charge::allowance;
-use crate::storage::gather::{HeadSampleCursor, SERIES_BYTES, sorted};
+use crate::storage::gather::{HeadSampleCursor, SERIES_BYTES, of_head, sorted};
 use crate::storage::merge::{SampleRun, merge};
-use crate::storage::partitions::Partitioner;
 use crate::storage::rollups::{BlockSelector, ReadMode, TableBlocks};
-use crate::storage::scan::{Found, Heads, Scan};
+use crate::storage::scan::{Found, Heads, Scan, not_small};
+use crate::storage::select::SeriesOrder;
 use metrolith_catalog::store::catalog::Block;
 use metrolith_model::chunk::{self, Chunk, ChunkCursor};
 use metrolith_model::error::Error;
+use metrolith_model::labels::SeriesHasher;
 use metrolith_model::time::{DAY_MS, HOUR_MS, WINDOW_MS};
-use metrolith_model::{Columns, Labels, SampleSelection, SeriesHashes, TimeRange};
+use metrolith_model::{Columns, Labels, SampleSelection, TenantId, TimeRange};
 use metrolith_promql::batches::Delivery;
 use metrolith_promql::source::{SampleCursor, SelectedSeries};
 use metrolith_storage::block::Piece;
@@ -51,7 +52,6 @@ struct FlushedSelection {
 
 struct FlushedSeries {
     labels: Labels,
-    hashes: SeriesHashes,
     /// The position in block order.
     place: u32,
     chunks: Range<usize>,
@@ -67,10 +67,13 @@ impl Piece for FlushedSelection {
 
 impl BlockSelector<'_> {
     /// Selects from the cache and from `heads`, which it then takes. `None` if the blocks have to be scanned.
+    /// Refuses an entry of more than `max_series`.
     pub(crate) async fn select_cached(
         &self,
+        tenant: &TenantId,
         heads: &mut Heads,
         mode: ReadMode,
+        max_series: u64,
     ) -> Result<Option<Vec<SelectedSeries>>, Error> {
         let (range, blocks) = (self.selection.range, &self.blocks.raw);
         let Some(key) = self.is_cacheable(heads, mode).then(|| key_of(blocks, &self.matchers)).flatten() else {
@@ -79,20 +82,23 @@ impl BlockSelector<'_> {
         let chunk_ms = if range.end - range.start < HOUR_MS { SHORT_CHUNK_MS } else { WINDOW_MS };
         let span = span_of(range, chunk_ms, blocks);
         let mut key = key.with_numbers([span.start, span.end, chunk_ms]);
-        if let Some(subset) = self.local.and_then(|local| local.subset.as_ref()) {
+        if let Some(subset) = self.subset() {
             key = key.with_text(&format!("{subset:?}"));
         }
-        let build = |budget| self.read_flushed(span, chunk_ms, budget).boxed();
+        let build = |budget| self.read_flushed(tenant, span, chunk_ms, budget).boxed();
         let Some(flushed) = self.readers.repeated::<FlushedSelection>(key, self.budget, build).await else {
             return Ok(None);
         };
+        if flushed.series.len() as u64 > max_series {
+            return Err(not_small());
+        }
         // A scan can read in batches what does not fit at once.
         let bytes = (flushed.bytes + flushed.series.len() * SERIES_BYTES) as u64;
         if flushed.by_hash.len() < flushed.series.len() || bytes > allowance(self.budget, 0) / 2 {
             return Ok(None);
         }
         self.budget.charge(bytes)?;
-        let series = flushed.with_heads(std::mem::take(heads), self.selection, &self.partitioner)?;
+        let series = flushed.with_heads(std::mem::take(heads), self.selection, self.order)?;
         self.budget.check_series(series.len() as u64)?;
         Ok(Some(series))
     }
@@ -104,6 +110,7 @@ impl BlockSelector<'_> {
             && (0..=MAX_RANGE_MS).contains(&range.end.saturating_sub(range.start))
             && !self.blocks.needs_rollups()
             && self.trace.is_none()
+            && self.part.is_none()
             && self.local.is_some_and(|local| local.label_cache.is_some() && local.missing_data.is_none())
             && heads.iter().all(|(other, _)| *other == epoch)
             && (heads.iter().all(|(_, series)| series.is_empty())
@@ -113,6 +120,7 @@ impl BlockSelector<'_> {
     /// Builds an entry; `None` if it is too large, or chunks cannot hold it.
     async fn read_flushed(
         &self,
+        tenant: &TenantId,
         span: TimeRange,
         chunk_ms: i64,
         budget: QueryBudget,
@@ -124,13 +132,17 @@ impl BlockSelector<'_> {
             blocks: TableBlocks { raw: self.blocks.raw.clone(), ..TableBlocks::default() },
             retention: None,
             trace: None,
-            partitioner: self.partitioner.clone(),
+            order: SeriesOrder::Labels,
+            part: None,
             ..*self
         };
         match Scan::select(selector, Heads::new(), ReadMode::Raw, Delivery::Whole).await? {
-            Found::Whole(set) => {
-                FlushedSelection::new(set.series, chunk_ms, &self.partitioner, self.readers.max_entry_bytes())
-            }
+            Found::Whole(set) => FlushedSelection::new(
+                set.series,
+                chunk_ms,
+                &SeriesHasher::new(tenant.as_str()),
+                self.readers.max_entry_bytes(),
+            ),
             Found::Batches(_) => Ok(None),
         }
     }
@@ -149,7 +161,7 @@ impl FlushedSelection {
     fn new(
         found: Vec<SelectedSeries>,
         chunk_ms: i64,
-        partitioner: &Partitioner,
+        hasher: &SeriesHasher,
         max_bytes: usize,
     ) -> Result<Option<Self>, Error> {
         let (mut all, mut samples, mut scratch) = (Self::default(), Columns::default(), Columns::default());
@@ -168,12 +180,10 @@ impl FlushedSelection {
             if all.bytes > max_bytes {
                 return Ok(None);
             }
-            let hash = partitioner.hash_of(&labels);
-            all.by_hash.insert(hash, rank);
-            let hashes = SeriesHashes::new(hash, labels.canonical());
+            all.by_hash.insert(hasher.hash(labels.canonical()), rank);
             encoded.push((
                 rank,
-                FlushedSeries { labels, hashes, place, chunks: first..all.chunks.len(), last: last_float(&samples) },
+                FlushedSeries { labels, place, chunks: first..all.chunks.len(), last: last_float(&samples) },
             ));
         }
         encoded.sort_unstable_by_key(|(rank, _)| *rank);
@@ -182,12 +192,12 @@ impl FlushedSelection {
         Ok(Some(all))
     }
 
-    /// The series that have selected samples, here or in `heads`, in label order.
+    /// The series that have selected samples, here or in `heads`.
     fn with_heads(
         &self,
         heads: Heads,
         selection: SampleSelection,
-        partitioner: &Partitioner,
+        order: SeriesOrder,
     ) -> Result<Vec<SelectedSeries>, Error> {
         let (mut in_heads, mut new): (Vec<Option<HeadSeries>>, _) = (Vec::new(), Vec::new());
         for series in heads.into_iter().flat_map(|(_, series)| series) {
@@ -201,20 +211,16 @@ impl FlushedSelection {
         }
         let (mut all, mut in_heads) = (Vec::with_capacity(self.series.len() + new.len()), in_heads.into_iter());
         let mut scratch = Columns::default();
-        for series @ FlushedSeries { labels, hashes, place, .. } in &self.series {
+        for series @ FlushedSeries { labels, place, .. } in &self.series {
             if let Some(cursor) = joined(self.cursor(series, selection, &mut scratch)?, in_heads.next().flatten()) {
-                let (labels, partition) = (labels.clone(), partitioner.of_hashes(*hashes));
-                all.push(SelectedSeries { labels, place: *place, partition, batch: 0, cursor });
+                all.push(SelectedSeries { labels: labels.clone(), place: *place, batch: 0, cursor });
             }
         }
         if new.is_empty() {
             return Ok(all);
         }
-        all.extend(new.into_iter().map(|series| {
-            let (partition, (labels, cursor)) = (partitioner.of_hashes(series.hashes()), series.into_parts());
-            SelectedSeries { labels, place: 0, partition, batch: 0, cursor: Box::new(HeadSampleCursor(cursor)) }
-        }));
-        Ok(sorted(all))
+        all.extend(new.into_iter().map(of_head));
+        Ok(if order == SeriesOrder::Labels { sorted(all) } else { all })
     }
 
     /// A newest sample is decoded here, so that the rules of a group share that work.

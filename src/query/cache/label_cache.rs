@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use super::match_cache::MatchCache;
 use crate::results_cache::lru::Lru;
 use crate::storage::gather::HeadSampleCursor;
-use metrolith_model::{Labels, MatchOp, Matcher, SeriesHashes, TenantId, prefetch};
+use metrolith_model::{Labels, MatchOp, Matcher, TenantId, prefetch};
 use metrolith_promql::source::SelectedSeries;
 use metrolith_raft::GroupId;
 use metrolith_storage::block::ranks::label_and_block_order;
@@ -147,14 +147,13 @@ impl SeriesList {
     }
 
     /// Returns the series of `heads`, which must be the listed ones, in label order.
-    fn arrange(&self, heads: Vec<HeadSelection>, partition: impl Fn(SeriesHashes) -> u32) -> Vec<SelectedSeries> {
+    fn arrange(&self, heads: Vec<HeadSelection>) -> Vec<SelectedSeries> {
         let mut arranged: Vec<Option<SelectedSeries>> = Vec::new();
         arranged.resize_with(self.len(), || None);
         for (series, listed) in heads.into_iter().flat_map(|head| head.series).zip(self.series()) {
-            let (partition, (labels, cursor)) = (partition(series.hashes()), series.into_parts());
+            let (labels, cursor) = series.into_parts();
             let cursor = Box::new(HeadSampleCursor(cursor));
-            arranged[listed.rank as usize] =
-                Some(SelectedSeries { labels, place: listed.place, partition, batch: 0, cursor });
+            arranged[listed.rank as usize] = Some(SelectedSeries { labels, place: listed.place, batch: 0, cursor });
         }
         // Unlike `flatten`, this reuses the allocation.
         arranged.into_iter().map_while(|series| series).collect()
@@ -214,14 +213,9 @@ pub(crate) struct LabelCacheEntry<'a> {
 
 impl LabelCacheEntry<'_> {
     /// Returns the series of `heads` in label order, and caches that order. No series may be in two heads.
-    /// `partition` maps a series hash to its partition.
-    pub(crate) fn into_sorted(
-        self,
-        heads: Vec<HeadSelection>,
-        partition: impl Fn(SeriesHashes) -> u32,
-    ) -> Vec<SelectedSeries> {
+    pub(crate) fn into_sorted(self, heads: Vec<HeadSelection>) -> Vec<SelectedSeries> {
         if self.list.has_exactly(&heads) {
-            return self.list.arrange(heads, partition);
+            return self.list.arrange(heads);
         }
         let list = Arc::new(SeriesList::of(&heads));
         let bytes = list.heap_bytes() + self.key.heap_bytes();
@@ -231,7 +225,7 @@ impl LabelCacheEntry<'_> {
             // Free their labels outside the lock.
             drop(evicted);
         }
-        list.arrange(heads, partition)
+        list.arrange(heads)
     }
 }
 
@@ -281,8 +275,8 @@ mod tests {
         };
         let selected = heads.iter().enumerate().map(select_head).collect();
         let uncached = heads.iter().map(|head| (1, head.select(&tenant, &[], range))).collect();
-        let expected = SeriesCollector::with_heads(uncached).into_series(|_| 0);
-        assert_eq!(contents(entry.into_sorted(selected, |_| 0)), contents(expected));
+        let expected = SeriesCollector::with_heads(uncached).into_sorted();
+        assert_eq!(contents(entry.into_sorted(selected)), contents(expected));
         hits
     }
 

@@ -17,14 +17,14 @@ use crate::error::QueryError;
 use crate::jobs::budget::QueryBudget;
 use crate::lookups::export::Export;
 use crate::storage::blocks::BlockReaders;
-use crate::storage::partitions::Partitioner;
 use crate::storage::rollups::{BlockSelector, ReadMode, TableBlocks};
 use crate::storage::scan::Scan;
+use crate::storage::select::SeriesOrder;
 use metrolith_catalog::store::{FetchStats, TableSnapshot, fetch_stats};
 use metrolith_env::work::WaitFor;
 use metrolith_model::error::Error;
 use metrolith_model::hours::whole_hours;
-use metrolith_model::{Matcher, TenantId, TimeRange, TimeRanges};
+use metrolith_model::{Matcher, TimeRange, TimeRanges};
 use metrolith_promql::ast::Ast;
 use metrolith_promql::batches::{BatchSource, Delivery, SelectKind, Selected};
 use metrolith_promql::exec::control::CancelToken;
@@ -122,9 +122,9 @@ impl BatchSource for TableSource {
             matchers: request.matchers.clone(),
             selection: request.sight,
             blocks,
-            // Without shards, all series are in partition 0.
-            partitioner: Partitioner::new(None, &TenantId::anonymous()),
+            order: SeriesOrder::Labels,
             retention: None,
+            part: None,
             local: None,
             trace: None,
         };

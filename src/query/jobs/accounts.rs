@@ -119,7 +119,7 @@ pub(crate) fn with_account<F: Future>(job: Option<Arc<JobAccount>>, future: F) -
 }
 
 /// Like [`with_account`], for a function.
-pub(super) fn call_with_account<T>(job: &Arc<JobAccount>, work: impl FnOnce() -> T) -> T {
+pub(crate) fn call_with_account<T>(job: &Arc<JobAccount>, work: impl FnOnce() -> T) -> T {
     RUNNING.sync_scope(Some(Arc::clone(job)), work)
 }
 

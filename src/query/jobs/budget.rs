@@ -134,10 +134,20 @@ pub struct QueryBudget {
     holder: Holder,
     scope: QueryScope,
     pub reader: Reader,
+    /// The part of `query.held` that was charged here.
     held: AtomicU64,
-    peak: AtomicU64,
+    /// The number of pieces that run side by side, and share what is available.
+    pieces: u64,
     limit: u64,
     cancel: CancelToken,
+    query: Arc<QueryTotals>,
+}
+
+/// What the budgets of a query and of its pieces share.
+#[derive(Debug, Default)]
+struct QueryTotals {
+    held: AtomicU64,
+    peak: AtomicU64,
     /// Those of a look-up, whose results have no place for them.
     warnings: Mutex<BTreeSet<String>>,
     missing_servers: Mutex<Vec<MissingServer>>,
@@ -152,31 +162,30 @@ impl QueryBudget {
             scope: QueryScope::default(),
             reader: Reader::UNRESTRICTED,
             held: AtomicU64::new(0),
-            peak: AtomicU64::new(0),
+            pieces: 1,
             limit,
             cancel,
-            warnings: Mutex::default(),
-            missing_servers: Mutex::default(),
+            query: Arc::default(),
         }
     }
 
     pub(crate) fn warn(&self, text: String) {
-        self.warnings.lock().insert(text);
+        self.query.warnings.lock().insert(text);
     }
 
     pub fn warnings(&self) -> BTreeSet<String> {
-        self.warnings.lock().clone()
+        self.query.warnings.lock().clone()
     }
 
     pub(crate) fn go_on_without(&self, server: MissingServer) {
-        let mut all = self.missing_servers.lock();
+        let mut all = self.query.missing_servers.lock();
         if all.iter().all(|known| known.url != server.url || known.tenant != server.tenant) {
             all.push(server);
         }
     }
 
     pub fn missing_servers(&self) -> Vec<MissingServer> {
-        self.missing_servers.lock().clone()
+        self.query.missing_servers.lock().clone()
     }
 
     pub fn unlimited() -> Self {
@@ -188,6 +197,13 @@ impl QueryBudget {
         let mut budget = Self::new(Arc::clone(&self.node_budget), limit, self.cancel.clone());
         budget.holder = self.holder.clone();
         budget.for_reader(&self.reader)
+    }
+
+    /// The budget of one of `pieces` that run side by side. Its charges count for the query until it is dropped.
+    pub(crate) fn for_piece(&self, pieces: usize) -> Self {
+        let mut budget = self.with_own_limit(self.limit).within(self.scope);
+        (budget.query, budget.pieces) = (Arc::clone(&self.query), pieces as u64);
+        budget
     }
 
     /// Counts the query's memory towards its tenant and user.
@@ -251,6 +267,7 @@ impl QueryBudget {
 
     pub fn release(&self, bytes: u64) {
         self.held.fetch_sub(bytes, Ordering::Relaxed);
+        self.query.held.fetch_sub(bytes, Ordering::Relaxed);
         self.node_budget.release(bytes, &self.holder);
     }
 
@@ -274,7 +291,8 @@ impl QueryBudget {
 
     fn add(&self, bytes: u64) -> Result<(), Error> {
         work_limit::spend((bytes / BYTES_PER_UNIT) as usize);
-        let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.held.fetch_add(bytes, Ordering::Relaxed);
+        let held = self.query.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.node_budget.add(bytes, &self.holder);
         let memory = &self.node_budget.memory;
         let need = if self.holder.is_rule { Need::Routine } else { memory.need_of(held as usize) };
@@ -288,25 +306,27 @@ impl QueryBudget {
         } else if let Err(shortage) = memory.admit(bytes as usize, need) {
             format!("{shortage}: try again later")
         } else {
-            self.peak.fetch_max(held, Ordering::Relaxed);
+            self.query.peak.fetch_max(held, Ordering::Relaxed);
             return Ok(());
         };
         self.release(bytes);
         Err(Error::new(Kind::Limited, message))
     }
 
-    /// Sets the charge to `bytes`, typically the size of the result once reading is over.
+    /// Sets the charge to `bytes`, typically the size of the result once reading is over. Running pieces keep theirs.
     pub fn set_held(&self, bytes: u64) {
         let before = self.held.swap(bytes, Ordering::Relaxed);
         // Add first: the total may briefly be too high, but never wraps.
         self.node_budget.add(bytes, &self.holder);
         self.node_budget.release(before, &self.holder);
-        self.peak.fetch_max(bytes, Ordering::Relaxed);
+        self.query.held.fetch_add(bytes, Ordering::Relaxed);
+        let held = self.query.held.fetch_sub(before, Ordering::Relaxed) - before;
+        self.query.peak.fetch_max(held, Ordering::Relaxed);
     }
 
-    /// Bytes held now.
+    /// Bytes that the query holds now, with its pieces.
     pub fn held(&self) -> u64 {
-        self.held.load(Ordering::Relaxed)
+        self.query.held.load(Ordering::Relaxed)
     }
 
     /// Bytes remaining under the query's own limit.
@@ -314,14 +334,14 @@ impl QueryBudget {
         self.limit.saturating_sub(self.held())
     }
 
-    /// Bytes that can be charged now, under the limits of both query and node.
+    /// Bytes that can be charged now, under the limits of both query and node. A piece has only its share.
     pub(crate) fn available(&self) -> u64 {
-        self.node_budget.room(&self.holder).clamp(0, self.remaining().into()) as u64
+        self.node_budget.room(&self.holder).clamp(0, self.remaining().into()) as u64 / self.pieces
     }
 
     /// Peak number of bytes charged.
     pub fn peak(&self) -> u64 {
-        self.peak.load(Ordering::Relaxed)
+        self.query.peak.load(Ordering::Relaxed)
     }
 }
 
@@ -405,7 +425,7 @@ impl Meter for QueryBudget {
 
 impl Drop for QueryBudget {
     fn drop(&mut self) {
-        self.node_budget.release(*self.held.get_mut(), &self.holder);
+        self.set_held(0);
     }
 }
 
@@ -424,6 +444,24 @@ mod tests {
 
     fn budget(node_budget: &Arc<NodeBudget>, limit: u64) -> QueryBudget {
         QueryBudget::new(Arc::clone(node_budget), limit, CancelToken::default())
+    }
+
+    #[test]
+    fn pieces_share_the_limit_and_release_only_their_own_bytes() {
+        let node_budget = NodeBudget::new(1000);
+        let query = budget(&node_budget, 100);
+        let [first, second] = [0, 1].map(|_| query.for_piece(2));
+        assert_eq!((query.available(), first.available()), (100, 50));
+        query.charge(10).unwrap();
+        first.charge(60).unwrap();
+        assert!(second.charge(31).unwrap_err().message.contains("query holds 101 bytes"));
+        second.charge(20).unwrap();
+        second.warn("slow".into());
+        query.set_held(5);
+        drop(first);
+        assert_eq!((query.held(), query.peak(), query.warnings().len()), (25, 90, 1));
+        drop((second, query));
+        assert_eq!(node_budget.held.load(Ordering::Relaxed), 0);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::accounts::JobAccount;
 use metrolith_env::Clock;
+use metrolith_env::work::lower_priority;
 use metrolith_model::turns::Turn;
 
 /// A thread computes this long before it makes way for a paused one, so that switches cost little.
@@ -180,6 +181,10 @@ impl Turn for ThreadTurn {
         if std::mem::replace(&mut self.is_waiting, is_waiting) == is_waiting {
             return;
         }
+        if self.is_helper && self.charged_until.is_none() {
+            // Writes take no turns, so the kernel must prefer them.
+            lower_priority();
+        }
         let cpu = self.take_cpu();
         let mut threads = self.cores.threads.lock();
         self.thread.job.charge(cpu, threads.len());
@@ -261,6 +266,21 @@ mod tests {
         });
         assert!(is_done.load(Relaxed) && heavy.wait() > Duration::ZERO);
         assert_eq!(cores.threads.lock().len(), 0);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn only_helpers_give_way_to_writes() {
+        let niceness = || {
+            let status = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+            status.rsplit_once(") ").unwrap().1.split(' ').nth(16).unwrap().parse::<i32>().unwrap()
+        };
+        let (cores, before) = (Cores::new(2, Arc::new(SystemClock::new())), niceness());
+        turns::take(Some(cores.turn(&Accounts::default().job_of("a/ada"))), || {
+            let turn = turns::for_helper();
+            let of_helper = std::thread::spawn(move || turns::take(turn, niceness)).join().unwrap();
+            assert_eq!((niceness(), of_helper), (before, (before + 5).min(19)));
+        });
     }
 
     #[test]

@@ -26,7 +26,7 @@ use metrolith_promql::exec::result::QueryResult;
 use metrolith_promql::exec::{Engine, Times};
 
 /// The estimated parts of a side are multiplied by each of these, until it fits. Zero stands for one part, which comes
-/// first because a filter may leave few of its series.
+/// first if a filter may leave few of its series.
 const PART_FACTORS: [u32; 3] = [0, 1, 4];
 
 /// Touching this much memory takes about as long as selecting the series of a slice again.

@@ -1,19 +1,23 @@
-//! Evaluates a share on this node, one piece after the other.
+//! Evaluates a share on this node, in pieces, of which each free core takes one at a time.
 //!
-//! *Invariants:* the query holds one piece and the merged results. A piece that fails leaves nothing behind.
+//! *Invariants:* the query holds the merged results, and one piece for each thread. A piece that fails leaves nothing behind.
 //!
-//! *Not here:* batches of the series of blocks (`storage::scan`), which shards this node gets (`placement`).
+//! *Not here:* threads and halving (`queue`), batches of the series of blocks (`storage::scan`), which shards this node gets (`placement`).
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use super::queue::{MAX_PARTS, Piece, run_pieces};
 use super::shapes::has_join;
 use crate::evaluation::stage_timer::StageTimer;
+use crate::jobs::accounts::call_with_account;
 use crate::jobs::active::ActiveQuery;
+use crate::rule::{RuleQuery, call_with_rule};
 use crate::storage::partitions::{HashPart, ShardSubset};
 use crate::storage::source::{Subsets, TenantSource};
 use metrolith_catalog::meta::{self, ShardMap, TenantMap};
@@ -21,7 +25,7 @@ use metrolith_env::work::WaitFor;
 use metrolith_model::{Epoch, ShardId, TenantId};
 use metrolith_promql::batches::{Delivery, Selected};
 use metrolith_promql::exec::divided::{Read, Results, Work};
-use metrolith_promql::exec::error::{Error, Remedy};
+use metrolith_promql::exec::error::Error;
 use metrolith_promql::plan::Plan;
 
 /// The assumed memory of a selected series, with its labels and samples.
@@ -30,8 +34,6 @@ const SERIES_BYTES: u64 = 1 << 10;
 const HEADROOM: u64 = 2;
 /// Shards that lie in heads alone are not joined beyond this, because the processor's caches would not hold them.
 const HEAD_PIECE_BYTES: u64 = 16 << 20;
-/// Each part of a shard looks at all its matching series.
-const MAX_PARTS: u64 = 64;
 const READS_IN_FLIGHT: usize = 16;
 
 /// Assigns the series of a query to shards. Peers get it from the asking node, whose view may differ from theirs.
@@ -65,34 +67,22 @@ impl Layout {
         Some(Self { map: self.map, tenants: maps })
     }
 
+    /// How many of `series` one shard has.
+    pub(super) fn per_shard(&self, series: u64) -> u64 {
+        series / u64::from(self.tenants.iter().map(TenantMap::width).fold(1, u32::max))
+    }
+
     /// The shards that have series of the tenants.
     pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> {
         self.map.ids().filter(|shard| self.tenants.iter().any(|tenant| tenant.uses(*shard)))
     }
 }
 
-/// Refuses selectors with more than about `series`. Blocks come in batches anyway, so only a join gains by that.
-pub(super) fn small_delivery(plan: &Plan, layout: &Layout, series: u64) -> Delivery {
-    let shards = layout.tenants.iter().map(TenantMap::width).fold(1, u32::max);
+/// Refuses selectors with more than about `series`. A share reads blocks as a large query does, so there only a join gains
+/// by that.
+fn small_delivery(plan: &Plan, layout: &Layout, series: u64) -> Delivery {
     let block_series = if has_join(plan) { series } else { u64::MAX };
-    Delivery::UpTo { head_series: series / u64::from(shards), block_series }
-}
-
-#[derive(Clone, Copy)]
-struct Piece<'s> {
-    shards: &'s [ShardId],
-    part: HashPart,
-}
-
-impl Piece<'_> {
-    /// Only the piece itself, if it is too small.
-    fn halves(self, max_parts: u64) -> Vec<Self> {
-        match self.shards.len() {
-            2.. => self.shards.chunks(self.shards.len().div_ceil(2)).map(|shards| Self { shards, ..self }).collect(),
-            _ if self.part.count < max_parts => self.part.halves().map(|part| Self { part, ..self }).into(),
-            _ => vec![self],
-        }
-    }
+    Delivery::UpTo { head_series: layout.per_shard(series), block_series }
 }
 
 pub(super) struct LocalShare<'a> {
@@ -113,64 +103,47 @@ impl<'a> LocalShare<'a> {
         results: &mut Results,
     ) -> Result<(), Error> {
         let (reads, budget, held) = (work.reads(), &self.active.budget, self.active.budget.held());
-        let mut evaluate = |subsets: &Subsets, delivery: Delivery| {
-            self.active.record_cost(|cost| cost.evaluate += timer.next());
-            let selects = reads.iter().map(|read| self.source.select_in(Some(subsets), read.clone(), delivery));
+        let timer = Mutex::new(timer);
+        let evaluate = |piece: Piece<'_>, delivery: Delivery, threads: usize| {
+            self.active.record_cost(|cost| cost.evaluate += timer.lock().next());
+            let (budget, subsets) = (Arc::new(budget.for_piece(threads)), self.subsets(piece));
+            let source = self.source.for_piece(&budget);
+            let selects = reads.iter().map(|read| source.select_in(Some(&subsets), read.clone(), delivery));
             let selected = self
                 .runtime
                 .wait_for(stream::iter(selects).buffered(READS_IN_FLIGHT).try_collect::<Vec<Selected<'_>>>());
-            self.active.record_cost(|cost| cost.prepare += timer.next());
-            work.evaluate(selected.map_err(Error::Storage)?, &self.active.cancel, Some(Arc::clone(budget) as _))
+            self.active.record_cost(|cost| cost.prepare += timer.lock().next());
+            work.evaluate(selected.map_err(Error::Storage)?, &self.active.cancel, Some(budget as _))
+        };
+        let charge = |results: &Results| {
+            budget.check_series(results.reads().map(|read| read.series).max().unwrap_or(0)).map_err(Error::Storage)?;
+            budget.set_held(held);
+            budget.charge(results.bytes() as u64).map_err(Error::Bytes)
         };
         let mut merge = |found: Results| {
             work.merge(results, found)?;
-            budget.check_series(results.reads().map(|read| read.series).max().unwrap_or(0)).map_err(Error::Storage)?;
-            budget.set_held(held);
-            budget.charge(results.bytes() as u64).map_err(Error::Bytes)?;
+            charge(results)?;
             Ok(if work.is_void(results) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         };
-        if work.division.sizes.is_some() {
-            return self.in_pieces(
-                &reads,
-                MAX_PARTS,
-                &mut |subsets| evaluate(subsets, Delivery::WholeOrBatches),
-                &mut merge,
-            );
+        if work.division.sizes.is_none() {
+            let delivery = small_delivery(&work.division.plan, self.layout, small_series);
+            return merge(evaluate(Piece { shards: self.shards, part: HashPart::ALL }, delivery, 1)?).map(drop);
         }
-        let subsets = self.subsets(Piece { shards: self.shards, part: HashPart::ALL });
-        merge(evaluate(&subsets, small_delivery(&work.division.plan, self.layout, small_series))?).map(drop)
+        let (rule, account) = (RuleQuery::current(), &self.active.claim.account);
+        let on_any_thread = |piece: Piece<'_>, threads: usize| {
+            let _context = self.runtime.enter();
+            let evaluate = || evaluate(piece, Delivery::WholeOrBatches, threads);
+            call_with_rule(rule.clone(), || call_with_account(account, evaluate))
+        };
+        let (pieces, fitting) = self.first_pieces(&reads);
+        let helpers = work.engine.helpers().borrow(pieces.len().min(fitting).saturating_sub(1));
+        run_pieces(pieces, helpers, &on_any_thread, &mut merge)?;
+        charge(results)
     }
 
-    /// Calls `evaluate` for each piece, releases what that has charged, and passes its result to `merge`.
-    pub(super) fn in_pieces<T>(
-        &self,
-        reads: &[Read<'_>],
-        max_parts: u64,
-        evaluate: &mut dyn FnMut(&Subsets) -> Result<T, Error>,
-        merge: &mut dyn FnMut(T) -> Result<ControlFlow<()>, Error>,
-    ) -> Result<(), Error> {
-        let (budget, mut pieces) = (&self.active.budget, self.first_pieces(reads, max_parts));
-        while let Some(piece) = pieces.pop_front() {
-            let held = budget.held();
-            let outcome = evaluate(&self.subsets(piece));
-            budget.set_held(held);
-            match outcome {
-                // Series are spread by their key, so the other pieces would not fit either.
-                Err(e) if e.remedy() == Remedy::SmallerPieces && piece.halves(max_parts).len() > 1 => {
-                    pieces = [piece].into_iter().chain(pieces).flat_map(|piece| piece.halves(max_parts)).collect();
-                }
-                outcome => {
-                    if merge(outcome?)?.is_break() {
-                        break;
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Pieces whose series of the heads probably fit. A node without replicas cannot count them.
-    fn first_pieces(&self, reads: &[Read<'_>], max_parts: u64) -> VecDeque<Piece<'a>> {
+    /// Pieces whose series of the heads probably fit. A node without replicas cannot count them. Also returns how many
+    /// fit side by side.
+    fn first_pieces(&self, reads: &[Read<'_>]) -> (VecDeque<Piece<'a>>, usize) {
         let series: u64 = reads.iter().map(|read| self.source.head_series(read.request, read.narrowing)).sum();
         let bytes = (self.active.budget.available() / HEADROOM).max(1);
         let shard_bytes = match self.runtime.wait_for(self.source.local()).is_empty() {
@@ -185,9 +158,10 @@ impl<'a> LocalShare<'a> {
         };
         // Each piece decodes the labels of all matching series of a compacted block.
         let joined_bytes = if reads.iter().any(reads_blocks) { bytes } else { bytes.min(HEAD_PIECE_BYTES) };
-        let count = shard_bytes.div_ceil(bytes).min(max_parts);
+        let count = shard_bytes.div_ceil(bytes).min(MAX_PARTS);
         let parts = |shards| (0..count).map(move |index| Piece { shards, part: HashPart { index, count } });
-        self.shards.chunks((joined_bytes / shard_bytes).max(1) as usize).flat_map(parts).collect()
+        let pieces = self.shards.chunks((joined_bytes / shard_bytes).max(1) as usize).flat_map(parts);
+        (pieces.collect(), (bytes / joined_bytes.max(shard_bytes)) as usize)
     }
 
     fn subsets(&self, piece: Piece<'_>) -> Subsets {

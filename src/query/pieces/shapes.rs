@@ -1,13 +1,13 @@
 //! Evaluates the steps of a query once, in one [`Shape`].
 //!
-//! *Invariants:* a small query whose shards are all here is not divided, and pays for no estimate of its heads.
+//! *Invariants:* a small query whose shards are all here is not divided.
 //!
 //! *Not here:* what follows a failure (`attempts`), running pieces (`scheduler`).
 
 use std::sync::Arc;
 
 use super::estimate::{Estimate, SAMPLES_PER_SERIES};
-use super::local::{Layout, small_delivery};
+use super::local::Layout;
 use super::scheduler::PieceScheduler;
 use crate::error::QueryError;
 use crate::frontend::{PLAN_BYTES_PER_NODE, QueryEvaluator, charge, with_charge};
@@ -59,6 +59,7 @@ pub(super) struct Steps {
 /// What decides where a query runs.
 pub(super) struct Route {
     pub layout: Layout,
+    pub lacks_shards: bool,
     /// Whether peers can evaluate pieces.
     pub has_peers: bool,
     /// `u64::MAX` if no query gets more nodes for its size.
@@ -96,7 +97,10 @@ impl QueryEvaluator<'_> {
         match steps.shape {
             Shape::Whole => self.evaluate_whole(engine, plan, *times, None),
             Shape::Small => {
-                let delivery = small_delivery(plan, &route.layout, route.small_series());
+                // The local heads have been counted.
+                let block_series = route.small_series();
+                let head_series = if route.lacks_shards { route.layout.per_shard(block_series) } else { u64::MAX };
+                let delivery = Delivery::UpTo { head_series, block_series };
                 self.evaluate_whole(engine, plan, *times, Some(delivery))
             }
             Shape::SmallOnPeers => {
@@ -108,7 +112,11 @@ impl QueryEvaluator<'_> {
                     none => none.insert(self.count_series(engine, *times, route)?),
                 };
                 let sizes = self.sizes(engine, plan, series.clone(), part_factor);
-                let division = engine.divide(&self.ast, *times, Some(sizes))?;
+                let mut division = engine.divide(&self.ast, *times, Some(sizes))?;
+                if part_factor == 0 && division.surely_needs_parts(SIDE_DIVISOR as u32) {
+                    division.sizes.iter_mut().for_each(|sizes| sizes.part_factor = 1);
+                    steps.shape = Shape::Large { part_factor: 1 };
+                }
                 steps.has_parts = division.has_parts();
                 self.evaluate_divided(engine, &division, *times, route)
             }
@@ -131,18 +139,17 @@ impl QueryEvaluator<'_> {
         if estimate.is_historical && estimate.samples.iter().sum::<u64>() / samples_per_node > 1 {
             layout.spread_history(state.protocol_level() >= protocol::SPLITS);
         }
-        Ok(Route { layout, has_peers, samples_per_node, estimate, head_series: Vec::new() })
+        let lacks_shards = layout.shards().any(|shard| !local.has(shard_group(layout.map.epoch, shard)));
+        Ok(Route { layout, lacks_shards, has_peers, samples_per_node, estimate, head_series: Vec::new() })
     }
 
     fn first_shape(&self, plan: &Plan, route: &Route) -> Shape {
-        let (local, epoch) = (self.runtime.wait_for(self.source.local()), route.layout.map.epoch);
-        let lacks_shards = route.layout.shards().any(|shard| !local.has(shard_group(epoch, shard)));
+        let local = self.runtime.wait_for(self.source.local());
         // A node without replicas is there to keep reads of history away from the nodes that ingest.
-        let is_divided = lacks_shards && route.has_peers && !(route.estimate.is_historical && local.is_empty());
-        // Remote heads would be copied before they are refused.
-        let has_many = |request| self.source.head_series(request, &[]) > route.small_series();
-        let copies_many = lacks_shards && !is_divided && plan.requests.iter().any(has_many);
-        if copies_many || route.estimate.samples.iter().sum::<u64>() / route.samples_per_node > 1 {
+        let is_divided = route.lacks_shards && route.has_peers && !(route.estimate.is_historical && local.is_empty());
+        let has_many = |request| self.source.has_more_head_series(request, route.small_series());
+        if route.estimate.samples.iter().sum::<u64>() / route.samples_per_node > 1 || plan.requests.iter().any(has_many)
+        {
             return Shape::Large { part_factor: 0 };
         }
         // Other servers get their aggregations from a divided plan.

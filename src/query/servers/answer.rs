@@ -106,7 +106,7 @@ pub(super) fn series_of(mut fragments: Vec<Fragment>) -> Vec<SelectedSeries> {
     while let Some(Fragment { labels, run, .. }) = fragments.next() {
         let rest = std::iter::from_fn(|| fragments.next_if(|next| next.labels == labels).map(|next| next.run));
         let cursor = merge(Vec::from_iter(std::iter::once(run).chain(rest)));
-        series.push(SelectedSeries { labels, place: 0, partition: 0, batch: 0, cursor });
+        series.push(SelectedSeries { labels, place: 0, batch: 0, cursor });
     }
     series
 }

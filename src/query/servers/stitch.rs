@@ -38,7 +38,7 @@ pub(super) fn stitched(mut copies: Vec<SelectedSeries>, start: Option<i64>) -> V
             cursor =
                 Box::new(StitchedCursor { copies: std::iter::once(cursor).chain(twins).collect(), is_counter, start });
         }
-        all.push(SelectedSeries { labels, place: 0, partition: 0, batch: 0, cursor });
+        all.push(SelectedSeries { labels, place: 0, batch: 0, cursor });
     }
     all
 }

@@ -4,16 +4,13 @@
 //! *rank* is its epoch and flush sequence number, which give the order in which runs were committed.
 //!
 //! *Invariants:* each label set appears once, with all its runs. A *run* is the samples of one series in one head or
-//! block. Series are returned sorted by labels, unless the caller needs no order.
+//! block. Series are found by the hash that heads and blocks share, and their labels are compared only if that is equal.
 //!
 //! *Not here:* which heads and blocks are read (`select`), resolving duplicate timestamps (`merge`).
 
-use std::hash::BuildHasher;
-
-use foldhash::fast::RandomState;
 use hashbrown::HashTable;
-use smallvec::SmallVec;
 
+use super::interleave::interleaved;
 use super::merge::{CommitOrder, SampleRun, SampleRuns, merge};
 use crate::error::storage_error;
 use metrolith_catalog::store::catalog::Block;
@@ -21,10 +18,11 @@ use metrolith_model::chunk::ChunkCursor;
 use metrolith_model::error::{Error, HasKind};
 use metrolith_model::histogram::runs::HistogramRuns;
 use metrolith_model::hours::{self, Summary, is_in_tail};
+use metrolith_model::label_ranks::arrange;
 use metrolith_model::work_limit;
 use metrolith_model::{Columns, Labels, TimeRanges};
 use metrolith_promql::source::{SampleCursor, SelectedSeries};
-use metrolith_storage::block::ranks::{arrange, label_and_block_order};
+use metrolith_storage::block::ranks::label_and_block_order;
 use metrolith_storage::block::{PackedHours, PackedSeries};
 use metrolith_storage::head::HeadSeries;
 
@@ -40,11 +38,10 @@ pub struct SeriesCollector {
     series: Vec<CollectedSeries>,
     /// Epoch of the first head added.
     epoch: Option<u64>,
-    /// The hash of each label set and its index into `series`, built only once duplicates become possible.
-    index: Option<HashTable<(u64, usize)>>,
-    hasher: RandomState,
-    /// Number of blocks added.
-    blocks: u32,
+    /// The hashes and positions of the first `index.len()` series. The others are added once they might recur.
+    index: HashTable<(u64, u32)>,
+    /// The positions of each block's series, in block order.
+    orders: Vec<Vec<u32>>,
     /// Whether any added block may have native histograms of a selected series.
     pub has_histograms: bool,
     /// The stored hourly summaries of each series in time order, indexed like `series`. `None` without summaries.
@@ -53,6 +50,7 @@ pub struct SeriesCollector {
 
 struct CollectedSeries {
     labels: Labels,
+    hash: u64,
     runs: SampleRuns,
     /// Decode batch of the series in its first block.
     batch: u32,
@@ -69,62 +67,69 @@ impl SeriesCollector {
 
     /// Adds the series of a shard's head. All heads must be added before any block.
     pub fn add_head(&mut self, epoch: u64, head_series: Vec<HeadSeries>) {
-        let runs = head_series.into_iter().map(|series| {
+        // No series is in two heads of an epoch.
+        if *self.epoch.get_or_insert(epoch) != epoch || !self.index.is_empty() {
+            self.index_all();
+        }
+        for series in head_series {
+            let (hash, range) = (series.hash, series.bounds());
+            let (labels, cursor) = series.into_parts();
+            let position = self.position_of(hash, &labels);
             // Head samples were committed after all of the shard's samples in blocks.
-            let (rank, range, (labels, cursor)) = ((epoch, Block::HEAD_SEQUENCE), series.bounds(), series.into_parts());
-            (labels, SampleRun { rank, range, cursor: Box::new(HeadSampleCursor(cursor)) })
-        });
-        if self.index.is_none() && *self.epoch.get_or_insert(epoch) == epoch {
-            // No series is in two heads of an epoch.
-            self.series.extend(runs.map(|(labels, run)| CollectedSeries {
-                labels,
-                runs: SmallVec::from([run]),
-                batch: 0,
-            }));
-        } else {
-            runs.for_each(|(labels, run)| self.entry_for(&labels).runs.push(run));
+            let run =
+                SampleRun { rank: (epoch, Block::HEAD_SEQUENCE), range, cursor: Box::new(HeadSampleCursor(cursor)) };
+            self.series[position].runs.push(run);
         }
     }
 
-    /// Returns the entry for `labels`, creating it if needed.
-    fn entry_for(&mut self, labels: &Labels) -> &mut CollectedSeries {
-        let position = self.position_of(labels);
-        &mut self.series[position]
+    /// Makes the series so far known to [`Self::position_of`]. Those of one head or block are distinct, so the last
+    /// one's are never indexed, and a selection from a single block needs no index.
+    fn index_all(&mut self) {
+        let known = self.index.len();
+        self.index.reserve(self.series.len() - known, |(hash, _)| spread(*hash));
+        for (position, series) in (known as u32..).zip(&self.series[known..]) {
+            self.index.insert_unique(spread(series.hash), (series.hash, position), |(hash, _)| spread(*hash));
+        }
     }
 
-    fn position_of(&mut self, labels: &Labels) -> usize {
-        let (series, hasher) = (&mut self.series, &self.hasher);
-        let index = self.index.get_or_insert_with(|| {
-            let mut index = HashTable::with_capacity(series.len());
-            for (at, collected) in series.iter().enumerate() {
-                let hash = hasher.hash_one(&collected.labels);
-                index.insert_unique(hash, (hash, at), |(hash, _)| *hash);
-            }
-            index
-        });
-        let hash = hasher.hash_one(labels);
-        let entry = index.entry(hash, |(_, at)| series[*at].labels == *labels, |(hash, _)| *hash);
-        let (_, position) = *entry.or_insert((hash, series.len())).get();
-        if position == series.len() {
-            series.push(CollectedSeries { labels: labels.clone(), runs: SampleRuns::new(), batch: 0 });
+    /// Finds an indexed series, or adds a new one.
+    fn position_of(&mut self, hash: u64, labels: &Labels) -> usize {
+        let is_same = |(other, at): &(u64, u32)| *other == hash && self.series[*at as usize].labels == *labels;
+        if let Some((_, position)) = self.index.find(spread(hash), is_same) {
+            return *position as usize;
+        }
+        self.series.push(CollectedSeries { labels: labels.clone(), hash, runs: SampleRuns::new(), batch: 0 });
+        self.series.len() - 1
+    }
+
+    fn begin_block(&mut self, series: usize) {
+        self.index_all();
+        self.orders.push(Vec::with_capacity(series));
+    }
+
+    /// Like [`Self::position_of`], for the next series of the current block.
+    fn next_in_block(&mut self, hash: u64, labels: &Labels, batch: usize) -> usize {
+        let (position, blocks) = (self.position_of(hash, labels), self.orders.len());
+        self.orders[blocks - 1].push(position as u32);
+        if self.series[position].batch == 0 {
+            // Batch numbers are only compared for equality. They differ between blocks until the high bits wrap.
+            self.series[position].batch = ((blocks as u32) << BLOCK_SHIFT).wrapping_add(batch as u32).max(1);
         }
         position
     }
 
+    /// `series` must be in block order.
     pub fn add_block(&mut self, rank: CommitOrder, series: Vec<PackedSeries>) {
-        self.blocks += 1;
         self.has_histograms |= series.first().is_some_and(PackedSeries::selection_has_histograms);
-        let blocks = self.blocks;
+        self.begin_block(series.len());
         for mut packed in series {
-            let series = self.entry_for(&packed.labels);
-            // Free this block's copy of the labels.
-            packed.labels = series.labels.clone();
-            if series.batch == 0 {
-                // Batch numbers are only compared for equality. They differ between blocks until the high bits wrap.
-                series.batch = (blocks << BLOCK_SHIFT).wrapping_add(packed.batch() as u32).max(1);
+            let position = self.next_in_block(packed.hash, &packed.labels, packed.batch());
+            let series = &mut self.series[position];
+            if !series.runs.is_empty() {
+                // Free this block's copy of the labels.
+                packed.labels = series.labels.clone();
             }
-            let run = SampleRun { rank, range: packed.span, cursor: Box::new(BlockSampleCursor(Some(packed))) };
-            series.runs.push(run);
+            series.runs.push(SampleRun { rank, range: packed.span, cursor: Box::new(BlockSampleCursor(Some(packed))) });
         }
     }
 
@@ -133,14 +138,11 @@ impl SeriesCollector {
     pub fn add_hours(&mut self, rollups: Vec<Vec<PackedHours>>) {
         let mut by_position: Vec<Vec<PackedHours>> = Vec::new();
         for rollup in rollups {
-            self.blocks += 1;
+            self.begin_block(rollup.len());
             for packed in rollup {
                 self.has_histograms |= packed.has_histograms;
-                let position = self.position_of(&packed.labels);
+                let position = self.next_in_block(packed.hash, &packed.labels, packed.batch);
                 by_position.resize_with(by_position.len().max(position + 1), Vec::new);
-                if self.series[position].batch == 0 {
-                    self.series[position].batch = (self.blocks << BLOCK_SHIFT).wrapping_add(packed.batch as u32).max(1);
-                }
                 by_position[position].push(packed);
             }
         }
@@ -150,8 +152,9 @@ impl SeriesCollector {
     /// Adds the samples that a rollup keeps of its hours with histograms, and all its tails if `with_tails`. The hours
     /// must have been added.
     pub(crate) fn add_key_samples(&mut self, rank: CommitOrder, series: Vec<PackedSeries>, with_tails: bool) {
+        self.begin_block(series.len());
         for packed in series {
-            let (position, range) = (self.position_of(&packed.labels), packed.span);
+            let (position, range) = (self.next_in_block(packed.hash, &packed.labels, packed.batch()), packed.span);
             let stored = self.hours.iter().filter_map(|all| all.get(position)).flatten();
             let hours = stored.filter(|hours| hours.has_histograms && hours.span().overlaps(&range)).cloned().collect();
             let cursor = Box::new(KeySampleCursor { samples: Some(packed), hours, with_tails });
@@ -159,15 +162,21 @@ impl SeriesCollector {
         }
     }
 
-    /// Returns all series, each with one cursor over its runs and the partition assigned by `partition`.
-    pub fn into_series(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
-        sorted(self.into_unsorted(partition))
+    /// Returns all series in label order, each with one cursor over its runs.
+    pub fn into_sorted(self) -> Vec<SelectedSeries> {
+        sorted(self.into_unsorted())
     }
 
-    fn into_unsorted(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
+    /// Like [`Self::into_sorted`], in an order that reads each block from its start to its end.
+    pub fn into_reading_order(self) -> Vec<SelectedSeries> {
+        let order = interleaved(&self.orders, self.series.len());
+        let series = self.into_unsorted();
+        if order.is_sorted() { series } else { arrange(series, &order) }
+    }
+
+    fn into_unsorted(self) -> Vec<SelectedSeries> {
         let mut hours = self.hours.map(Vec::into_iter);
         let to_selected = |collected: CollectedSeries| SelectedSeries {
-            partition: partition(&collected.labels),
             labels: collected.labels,
             place: 0,
             batch: collected.batch,
@@ -182,13 +191,21 @@ impl SeriesCollector {
     }
 }
 
-/// Converts series that are only counted, and so need neither order nor partitions. Each must be in one head only.
+/// Shards go by the high bits of a series' hash, and a table tells its entries apart by the same bits.
+fn spread(hash: u64) -> u64 {
+    hash.rotate_left(32)
+}
+
+/// Converts a series that is in one head only.
+pub(crate) fn of_head(series: HeadSeries) -> SelectedSeries {
+    let (labels, cursor) = series.into_parts();
+    SelectedSeries { labels, place: 0, batch: 0, cursor: Box::new(HeadSampleCursor(cursor)) }
+}
+
+/// Converts series that need no order. Each must be in one head only.
 pub fn in_any_order(heads: Vec<Vec<HeadSeries>>) -> Vec<SelectedSeries> {
     let mut all = Vec::with_capacity(heads.iter().map(Vec::len).sum());
-    all.extend(heads.into_iter().flatten().map(|series| {
-        let (labels, cursor) = series.into_parts();
-        SelectedSeries { labels, place: 0, partition: 0, batch: 0, cursor: Box::new(HeadSampleCursor(cursor)) }
-    }));
+    heads.into_iter().for_each(|series| all.extend(series.into_iter().map(of_head)));
     all
 }
 
@@ -345,12 +362,29 @@ mod tests {
     }
 
     #[test]
+    fn series_whose_hashes_collide_stay_apart() {
+        let mut collector = SeriesCollector::default();
+        for (epoch, samples) in [(1, [("a", 1, 1.0), ("b", 1, 2.0)]), (2, [("b", 2, 3.0), ("c", 2, 4.0)])] {
+            let mut series = head(&samples);
+            series.iter_mut().for_each(|series| series.hash = 7);
+            collector.add_head(epoch, series);
+        }
+        let read = |mut series: SelectedSeries| {
+            let mut all = Columns::default();
+            series.cursor.read_into(&mut all, &mut Columns::default()).unwrap();
+            format!("{} {:?}", series.labels, all.values)
+        };
+        let found = Vec::from_iter(collector.into_reading_order().into_iter().map(read));
+        assert_eq!(found, ["a [1.0]", "b [2.0, 3.0]", "c [4.0]"]);
+    }
+
+    #[test]
     fn a_series_in_two_epochs_is_merged() {
         let mut collector = SeriesCollector::default();
         collector.add_head(1, head(&[("both", 1, 1.0), ("both", 3, 3.0), ("old", 1, 1.0)]));
         collector.add_head(2, head(&[("both", 2, 2.0), ("both", 3, -3.0), ("new", 1, 1.0)]));
         let mut actual = Vec::new();
-        for mut series in collector.into_series(|_| 0) {
+        for mut series in collector.into_sorted() {
             let (mut all, mut scratch) = (Columns::default(), Columns::default());
             series.cursor.read_into(&mut all, &mut scratch).unwrap();
             actual.push((series.labels.metric().to_owned(), all.timestamps, all.values));

@@ -137,7 +137,7 @@ pub(crate) struct LocalShards {
     shards: Vec<Arc<Shard>>,
     /// Whether this node has applied everything meta committed before the query began.
     is_meta_current: bool,
-    /// Restricts the read to these partitions.
+    /// Restricts the read to these shards.
     pub(crate) subset: Option<ShardSubset>,
     /// Set if the client allows a partial response.
     pub(crate) missing_data: Option<Arc<MissingData>>,
@@ -175,7 +175,7 @@ impl LocalShards {
         self.shards.iter().map(|shard| shard.group.id()).collect()
     }
 
-    /// Restricts reads to some partitions.
+    /// Restricts reads to some shards.
     pub(crate) fn restricted(&self, subset: ShardSubset) -> Self {
         let is_wanted = |(epoch, shard)| epoch != subset.epoch() || subset.may_overlap(shard);
         let is_wanted_replica = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);

@@ -8,6 +8,7 @@ pub(crate) mod expired;
 pub(crate) mod federated;
 pub mod gather;
 pub(crate) mod heads;
+mod interleave;
 pub mod merge;
 pub(crate) mod partitions;
 pub mod preload;

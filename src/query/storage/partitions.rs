@@ -1,16 +1,15 @@
-//! Assigns series to shards, and names the subset of them that a piece of a query reads. A *partition* is the series
-//! of one shard.
+//! Names the subset of a tenant's series that a piece of a query reads.
 //!
 //! *Terms:* an epoch is *live* while its shards' heads may hold samples. A `TenantMap` is an epoch's shard map (its
 //! field `map`) and the shards that the tenant uses.
 //!
-//! *Invariants:* in a tenant's map, labels alone determine a series' partition. While two epochs are live, all series
-//! are in partition 0, because a series may then be in a shard of each epoch.
+//! *Invariants:* in a tenant's map, labels alone determine a series' shard, so disjoint subsets share no series.
+//!
+//! *Not here:* choosing the subsets (`query::pieces`).
 
 use metrolith_catalog::meta::{self, TenantMap, shard_of_group};
 use metrolith_catalog::store::catalog::Block;
-use metrolith_model::labels::{series_hash_seeded, tenant_seed};
-use metrolith_model::{Epoch, Labels, SeriesHashes, ShardId, TenantId};
+use metrolith_model::{Epoch, SeriesHashes, ShardId, TenantId};
 use metrolith_raft::GroupId;
 
 /// One of `count` parts of a shard's series. It goes by the low bits of their keys, and shards go by the high ones.
@@ -80,6 +79,11 @@ impl ShardSubset {
         self.is_selected.get(shard.0 as usize) == Some(&true)
     }
 
+    /// Whether [`Self::has_series`] holds for any series.
+    pub(crate) fn has_all(&self) -> bool {
+        self.part == HashPart::ALL && self.map.map.ids().all(|shard| self.has(shard) || !self.map.uses(shard))
+    }
+
     pub(crate) fn has_series(&self, series: SeriesHashes) -> bool {
         let is_in_part = || self.part.count == 1 || u64::from(series.key.0) % self.part.count == self.part.index;
         self.has(self.map.shard_of(series)) && is_in_part()
@@ -90,33 +94,4 @@ impl ShardSubset {
 pub(crate) fn sole_shard_map(state: &meta::State, tenant: &TenantId) -> Option<TenantMap> {
     let [map] = state.epochs[..] else { return None };
     Some(if tenant.is_union() { map.for_tenant(tenant, None) } else { state.tenant_map(map, tenant) })
-}
-
-/// Maps a tenant's series to partitions. Without a shard map, all are in partition 0.
-#[derive(Clone)]
-pub(crate) struct Partitioner {
-    map: Option<TenantMap>,
-    seed: u64,
-}
-
-impl Partitioner {
-    pub(crate) fn new(map: Option<TenantMap>, tenant: &TenantId) -> Self {
-        Self { map, seed: tenant_seed(tenant.as_str()) }
-    }
-
-    /// Returns the partition of a series.
-    pub(crate) fn of(&self, labels: &Labels) -> u32 {
-        let shard_of = |map: &TenantMap| map.shard_of_labels(self.hash_of(labels), labels.canonical());
-        self.map.as_ref().map_or(0, |map| shard_of(map).0)
-    }
-
-    /// Returns the series hash.
-    pub(crate) fn hash_of(&self, labels: &Labels) -> u64 {
-        series_hash_seeded(self.seed, labels.canonical())
-    }
-
-    /// Like [`Self::of`], if the hashes are known.
-    pub(crate) fn of_hashes(&self, series: SeriesHashes) -> u32 {
-        self.map.as_ref().map_or(0, |map| map.shard_of(series).0)
-    }
 }

@@ -22,8 +22,9 @@ use object_store::ObjectStore;
 
 use super::blocks::{BLOCKS_IN_FLIGHT, BlockReaders};
 use super::heads::LocalShards;
-use super::partitions::Partitioner;
+use super::partitions::ShardSubset;
 use super::read_trace::SelectorTrace;
+use super::select::SeriesOrder;
 use crate::error::storage_error;
 use crate::jobs::budget::QueryBudget;
 use metrolith_catalog::store::catalog::{Block, TableSnapshot};
@@ -33,7 +34,8 @@ use metrolith_config::Limits;
 use metrolith_model::error::{Error, Kind};
 use metrolith_model::hours::{Aggregates, TAIL_MS, ceil_hour, is_in_tail, whole_hours};
 use metrolith_model::time::{DAY_MS, HOUR_MS, format_time};
-use metrolith_model::{Labels, Matcher, SampleSelection, SeriesHashes, TimeRange, TimeRanges};
+use metrolith_model::{Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
+use metrolith_promql::exec::divided::PartFilter;
 use metrolith_promql::plan::HoursRequest;
 use metrolith_promql::plan::estimated::EstimateRequest;
 use metrolith_storage::block::HourSelection;
@@ -253,7 +255,9 @@ pub(crate) struct BlockSelector<'a> {
     pub matchers: Vec<Matcher>,
     pub selection: SampleSelection,
     pub blocks: TableBlocks,
-    pub partitioner: Partitioner,
+    pub order: SeriesOrder,
+    /// Other series may be left out.
+    pub part: Option<PartFilter>,
     /// The tenant's limits, unless the table is read without a cluster.
     pub retention: Option<Arc<Limits>>,
     /// The shards that the query reads, unless the table is read without a cluster.
@@ -443,9 +447,14 @@ impl BlockSelector<'_> {
         self.local.is_some_and(|local| local.skip_unavailable(e))
     }
 
-    /// Whether a series belongs to the shards that the query reads.
-    pub(crate) fn is_wanted(&self, series: SeriesHashes) -> bool {
-        self.local.and_then(|local| local.subset.as_ref()).is_none_or(|subset| subset.has_series(series))
+    /// The shards that the query reads; `None` if it wants the series of all.
+    pub(crate) fn subset(&self) -> Option<&ShardSubset> {
+        self.local?.subset.as_ref().filter(|subset| !subset.has_all())
+    }
+
+    /// Whether every matching series is wanted.
+    pub(crate) fn wants_all(&self) -> bool {
+        self.subset().is_none() && self.part.is_none()
     }
 
     /// Notes on the data that is missing so far, given the time that [`BlockSelector::plan`] returned.

@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::bucket_probe::BucketRead;
 use super::gather::SeriesCollector;
 use super::rollups::{BlockSelector, ReadMode};
+use super::select::SeriesOrder;
 use super::source::unless_cancelled;
 use crate::error::storage_error;
 use crate::jobs::charge::{Charge, allowance};
@@ -35,12 +36,13 @@ use metrolith_catalog::store::FetchStats;
 use metrolith_catalog::store::fetch_stats::{self, with_fetch_stats};
 use metrolith_env::work::WaitFor;
 use metrolith_model::error::{Error, Kind};
+use metrolith_model::label_ranks::arrange;
 use metrolith_model::{Labels, TimeRange};
 use metrolith_promql::batches::{Delivery, NextBatch, Selected, SeriesBatches};
 use metrolith_promql::plan::HoursRequest;
 use metrolith_promql::source::SeriesSet;
 use metrolith_storage::block::order::Key;
-use metrolith_storage::block::ranks::{arrange, label_and_block_order};
+use metrolith_storage::block::ranks::block_order;
 use metrolith_storage::head::HeadSeries;
 
 /// The assumed memory of a fetched row, until a batch has been measured.
@@ -137,7 +139,7 @@ impl<'a> Scan<'a> {
         }
         scan.inputs.rewind();
         for (_, series) in scan.heads.iter_mut().filter(|(_, series)| series.len() > 1) {
-            let (_, order) = label_and_block_order(&series.iter().map(|series| &series.labels).collect::<Vec<_>>());
+            let order = block_order(&series.iter().map(|series| &series.labels).collect::<Vec<_>>());
             *series = arrange(std::mem::take(series), &order);
         }
         scan.selector.trace.iter_mut().for_each(|trace| trace.pause());
@@ -159,6 +161,9 @@ impl<'a> Scan<'a> {
             if matches!(delivery, Delivery::UpTo { block_series, .. } if self.inputs.candidates_at_end() > block_series)
             {
                 return Err(not_small());
+            }
+            if may_split && self.selector.wants_all() && self.inputs.indexed_rows() > self.batch_rows {
+                return Ok(None);
             }
             match self.inputs.load_all(&self.selector, if may_split { self.batch_rows } else { usize::MAX }).await {
                 Err(e) if may_split && e.kind == Kind::Limited => return Ok(None),
@@ -274,7 +279,10 @@ impl<'a> Scan<'a> {
                 _ => collector.add_block(rank, series),
             }
         }
-        let series = collector.into_series(|labels| self.selector.partitioner.of(labels));
+        let series = match self.selector.order {
+            SeriesOrder::Labels => collector.into_sorted(),
+            SeriesOrder::Any | SeriesOrder::Unlabelled => collector.into_reading_order(),
+        };
         self.series += series.len() as u64;
         self.selector.budget.check_series(self.series)?;
         Ok(SeriesSet { series, warnings: self.selector.warnings(self.expired_until) })

@@ -15,12 +15,12 @@
 //! *Not here:* local and remote heads (`heads`), assembling series (`gather`, `merge`,
 //! `query::cache::label_cache`).
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::gather::{SERIES_BYTES, SeriesCollector, in_any_order};
 use super::heads::{HeadRead, LocalShards};
-use super::partitions::{Partitioner, sole_shard_map};
 use super::rollups::{BlockSelector, ReadMode, TableBlocks};
 use super::scan::{Found, Heads, Scan, not_small};
 use crate::cache::label_cache::{HeadSelection, SelectorKey, SeriesList};
@@ -33,12 +33,13 @@ use metrolith_model::error::Error;
 use metrolith_model::hours::ceil_hour;
 use metrolith_model::{Matcher, SampleSelection, TenantId, TimeRange};
 use metrolith_promql::batches::Delivery;
+use metrolith_promql::exec::divided::PartFilter;
 use metrolith_promql::source::{SelectRequest, SeriesSet};
 use metrolith_raft::GroupId;
 use metrolith_storage::head::{Extract, HeadPartKind, HeadReader, HeadSeries};
 
 /// The order in which a selection returns its series.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SeriesOrder {
     Labels,
     Any,
@@ -54,6 +55,8 @@ pub(crate) struct SelectOptions<'a> {
     pub narrowing: &'a [Matcher],
     /// In any order, all other labels may be left out.
     pub labels: Option<&'a [&'a str]>,
+    /// Other series may be left out.
+    pub part: Option<&'a PartFilter>,
 }
 
 /// The series selected from one head, unless they exceeded the query's budget.
@@ -78,7 +81,7 @@ impl Querier {
         order: SeriesOrder,
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
-        let options = SelectOptions { order, delivery: Delivery::Whole, narrowing: &[], labels: None };
+        let options = SelectOptions { order, delivery: Delivery::Whole, narrowing: &[], labels: None, part: None };
         match self.select_as(local, tenant, request, options, budget).await? {
             Found::Whole(set) => Ok(set),
             Found::Batches(_) => unreachable!("BUG: a select has batches that were not asked for"),
@@ -121,12 +124,6 @@ impl Querier {
         // A range that `max_query_lookback` has clipped may begin within an hour, so it is read as samples.
         let has_whole_hours = range == request.sight.range || matches!(mode, ReadMode::Estimated(_));
         let mode = if has_whole_hours { blocks.mode_for(mode) } else { mode.without_hours() };
-        let map = local
-            .subset
-            .as_ref()
-            .map(|subset| subset.map.clone())
-            .or_else(|| sole_shard_map(&self.meta.current(), tenant));
-        let partitioner = Partitioner::new(map, tenant);
         if mode.has_hours() || !has_distinct_series(&heads, &blocks) {
             let (readers, bucket) = (&self.blocks, self.tables.bucket().store());
             let (retention, local) = (Some(self.config.limits_of(tenant)), Some(local));
@@ -137,21 +134,22 @@ impl Querier {
                 matchers,
                 selection,
                 blocks,
-                partitioner,
+                order,
+                part: options.part.cloned(),
                 retention,
                 local,
                 trace,
             };
-            return Box::pin(select_with_blocks(selector, with_epochs(heads)?, mode, delivery)).await;
+            return Box::pin(select_with_blocks(tenant, selector, with_epochs(heads)?, mode, delivery)).await;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
         // The series of a remote head have other ids in each read.
         let series = if let Some(cached) = cached.filter(|_| heads.iter().all(|head| local.has(head.group))) {
             let heads = heads.into_iter().map(|head| head.found).collect::<Result<_, _>>()?;
-            cached.into_sorted(heads, |series| partitioner.of_hashes(series))
+            cached.into_sorted(heads)
         } else if matches!(order, SeriesOrder::Labels) {
-            SeriesCollector::with_heads(with_epochs(heads)?).into_series(|labels| partitioner.of(labels))
+            SeriesCollector::with_heads(with_epochs(heads)?).into_sorted()
         } else {
             in_any_order(heads.into_iter().map(|head| Ok(head.found?.series)).collect::<Result<_, Error>>()?)
         };
@@ -172,7 +170,8 @@ impl Querier {
             SeriesOrder::Unlabelled => Some(&[][..]),
         };
         let mut labels = labels.filter(|_| !self.has_blocks_from(query.tenant, selection.range.start));
-        let is_wanted = |series| local.subset.as_ref().is_none_or(|subset| subset.has_series(series));
+        let subset = local.subset.as_ref().filter(|subset| !subset.has_all());
+        let is_wanted = |series| subset.is_none_or(|subset| subset.has_series(series));
         let max_series = if let Delivery::UpTo { head_series, .. } = options.delivery { head_series } else { u64::MAX };
         loop {
             let (mut charges, mut charged_bytes, mut position) = (BatchedCharge::new(budget), 0, 0);
@@ -195,9 +194,14 @@ impl Querier {
                     let bytes = (series.bytes() + SERIES_BYTES) as u64;
                     charges.charge(bytes).map(|()| charged_bytes += bytes)
                 };
+                let signature = RefCell::new(String::new());
+                let in_part = |pairs: &mut dyn Iterator<Item = (&str, &str)>| {
+                    options.part.is_none_or(|part| part.may_have(pairs, &mut signature.borrow_mut()))
+                };
+                let has_wanted_labels = options.part.map(|_| &in_part as _);
                 HeadSelection::read(
                     head,
-                    (&matches, Extract { selection, is_wanted: &is_wanted, labels }),
+                    (&matches, Extract { selection, is_wanted: &is_wanted, has_wanted_labels, labels }),
                     known_labels,
                     admit,
                 )
@@ -233,7 +237,7 @@ impl Querier {
             TableBlocks::of(&table, query.range, self.config.limits_of(query.tenant).rollups_outlive_raw());
         let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
         let is_needed = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
-            // Skip shards outside the requested partitions; their flush floors were not read.
+            // Skip shards outside the subset; their flush floors were not read.
             _ if local.subset.as_ref().is_some_and(|subset| subset.rules_out(block)) => false,
             Some((epoch, shard)) => {
                 floors.get(&shard_group(epoch, shard)).is_none_or(|floor| block.tags.sequence <= *floor)
@@ -248,16 +252,15 @@ impl Querier {
     }
 }
 
-async fn select_with_blocks(
-    selector: BlockSelector<'_>,
+async fn select_with_blocks<'a>(
+    tenant: &TenantId,
+    selector: BlockSelector<'a>,
     mut heads: Heads,
     mode: ReadMode,
     delivery: Delivery,
-) -> Result<Found<'_>, Error> {
-    match selector.select_cached(&mut heads, mode).await? {
-        Some(series) if matches!(delivery, Delivery::UpTo { block_series, .. } if series.len() as u64 > block_series) => {
-            Err(not_small())
-        }
+) -> Result<Found<'a>, Error> {
+    let max_series = if let Delivery::UpTo { block_series, .. } = delivery { block_series } else { u64::MAX };
+    match selector.select_cached(tenant, &mut heads, mode, max_series).await? {
         Some(series) => Ok(Found::Whole(SeriesSet { series, warnings: selector.warnings(None) })),
         None => Box::pin(Scan::select(selector, heads, mode, delivery)).await,
     }

@@ -19,7 +19,7 @@ use super::heads::{LocalShards, MissingData};
 use super::read_trace::ReadTrace;
 use super::rollups::ReadMode;
 use super::select::{SelectOptions, SeriesOrder};
-use crate::cache::label_cache::LabelCache;
+use crate::cache::label_cache::{LabelCache, SelectorKey};
 use crate::cache::selections::Selections;
 use crate::jobs::active::ActiveQuery;
 use crate::jobs::budget::{QueryBudget, cancellable};
@@ -37,7 +37,11 @@ use metrolith_promql::batches::{BatchSource, Delivery, SelectKind, Selected};
 use metrolith_promql::exec::divided::Read;
 use metrolith_promql::plan::HoursRequest;
 use metrolith_promql::source::{SelectRequest, SeriesSet, Source};
+use metrolith_raft::GroupId;
 use metrolith_storage::head::HeadReader;
+
+/// Counts the series of a tenant that match in the head of a shard.
+type HeadCount<'a> = dyn Fn(&mut HeadReader<'_>, (&TenantId, GroupId), &[Matcher]) -> u64 + 'a;
 
 impl Querier {
     /// Creates the source for one query. Fetches and memory are accounted to `active`.
@@ -139,7 +143,7 @@ impl TenantSource {
     pub(crate) fn select_in<'a>(
         &'a self,
         subsets: Option<&'a Subsets>,
-        Read { request, narrowing, kind, labels }: Read<'a>,
+        Read { request, narrowing, kind, labels, part }: Read<'a>,
         delivery: Delivery,
     ) -> BoxFuture<'a, Result<Selected<'a>, Error>> {
         let key = (request, self.mode_of(kind));
@@ -156,12 +160,16 @@ impl TenantSource {
                 _ if selections.is_some() => SeriesOrder::Labels,
                 SelectKind::Unsorted => SeriesOrder::Any,
                 SelectKind::Unlabelled => SeriesOrder::Unlabelled,
+                // A piece takes its series in any order.
+                SelectKind::Hours(_) | SelectKind::Estimated(_) if subsets.is_some() => SeriesOrder::Any,
                 SelectKind::Sorted | SelectKind::Hours(_) | SelectKind::Estimated(_) => SeriesOrder::Labels,
             };
             // Such a label is stored under another name.
             let labels =
                 labels.as_deref().filter(|names| !names.iter().any(|name| name.ends_with(ORIGINAL_TENANT_LABEL)));
-            let options = SelectOptions { order, delivery, narrowing, labels };
+            // The tenant's label is added afterwards, and may decide the part.
+            let part = part.as_ref().filter(|_| !self.is_federated());
+            let options = SelectOptions { order, delivery, narrowing, labels, part };
             let selected = if self.is_federated() || self.budget.reader.filter.is_some() {
                 let select = |branch: &Branch| {
                     let (tenant, matchers) = (branch.tenant.clone(), branch.matchers.clone());
@@ -222,15 +230,52 @@ impl TenantSource {
         Ok(selected)
     }
 
+    /// The source of one piece of the query, which charges `budget`.
+    pub(crate) fn for_piece(&self, budget: &Arc<QueryBudget>) -> Self {
+        Self {
+            querier: Arc::clone(&self.querier),
+            tenant: self.tenant.clone(),
+            stats: Arc::clone(&self.stats),
+            budget: Arc::clone(budget),
+            stop: self.stop.clone(),
+            barrier: OnceCell::new_with(self.barrier.get().cloned()),
+            missing_data: self.missing_data.clone(),
+            trace: self.trace.clone(),
+            source_tenants: self.source_tenants.clone(),
+            selections: None,
+            label_cache: self.label_cache.clone(),
+            ..*self
+        }
+    }
+
+    /// Whether [`Self::head_series`] exceeds `limit`. For most selectors, the sizes of postings rule that out.
+    pub(crate) fn has_more_head_series(&self, request: &SelectRequest, limit: u64) -> bool {
+        self.count_in_heads(request, &[], &|head, _, matchers| head.most_series(matchers)) > limit
+            && self.head_series(request, &[]) > limit
+    }
+
     /// Estimates the series of a request in all heads. One local head stands for all that have not split.
     pub(crate) fn head_series(&self, request: &SelectRequest, narrowing: &[Matcher]) -> u64 {
+        self.count_in_heads(request, narrowing, &|head, (tenant, group), matchers| {
+            let key = || SelectorKey::new(tenant, matchers, vec![group]);
+            let Some(mut known) = self.label_cache.as_ref().and_then(|cache| cache.matches.entry(matchers, key)) else {
+                return head.matches(matchers, None).count();
+            };
+            let count = known.next_head(head, matchers).count();
+            known.store(matchers);
+            count
+        })
+    }
+
+    fn count_in_heads(&self, request: &SelectRequest, narrowing: &[Matcher], count: &HeadCount<'_>) -> u64 {
         let (state, mut series) = (self.querier.meta.current(), 0);
         for Branch { tenant, matchers, .. } in self.branches(request) {
             let matchers = cancellable(&[&matchers, narrowing].concat(), &self.budget);
             let count = |shard: Arc<Shard>| {
                 let mut locked = LockedShard(shard.state.lock_read());
                 let is_read = locked.0.head.windows().iter().any(|window| window.min_t <= request.sight.range.end);
-                if is_read { HeadReader::new(&mut locked, &tenant).series_ids(&matchers).len() } else { 0 }
+                let head = &mut HeadReader::new(&mut locked, &tenant);
+                if is_read { count(head, (&tenant, shard.group.id()), &matchers) } else { 0 }
             };
             for map in state.epochs.iter().map(|map| state.tenant_map(*map, &tenant)) {
                 let local = |shard: &ShardId| self.querier.shards.get(shard_group(map.map.epoch, *shard));

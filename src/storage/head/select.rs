@@ -19,20 +19,26 @@ use super::matching::{HeadMatches, infallible};
 use super::reader::{HeadReader, SERIES_WORK};
 use super::selected::HeadSeries;
 use super::series::MemSeries;
-use metrolith_model::{Columns, Exemplar, Labels, Matcher, SampleSelection, SeriesHashes, TenantId, TimeRange};
+use metrolith_model::{
+    Columns, Exemplar, Labels, MatchOp, Matcher, SampleSelection, SeriesHashes, TenantId, TimeRange,
+};
+
+type PairTest<'a> = dyn Fn(&mut dyn Iterator<Item = (&str, &str)>) -> bool + 'a;
 
 /// What to copy of the matching series.
 #[derive(Clone, Copy)]
 pub struct Extract<'a> {
     pub selection: SampleSelection,
     pub is_wanted: &'a dyn Fn(SeriesHashes) -> bool,
+    /// If set, a test of each series' label pairs.
+    pub has_wanted_labels: Option<&'a PairTest<'a>>,
     /// The names of the labels, unless all are needed.
     pub labels: Option<&'a [&'a str]>,
 }
 
 impl Extract<'_> {
     pub fn all(selection: SampleSelection) -> Self {
-        Self { selection, is_wanted: &|_| true, labels: None }
+        Self { selection, is_wanted: &|_| true, has_wanted_labels: None, labels: None }
     }
 }
 
@@ -72,6 +78,14 @@ impl HeadMatches {
 }
 
 impl HeadReader<'_> {
+    /// An upper bound on the number of matching series, from the sizes of postings alone.
+    pub fn most_series(&self, matchers: &[Matcher]) -> u64 {
+        let Some((_, tenant)) = self.current() else { return 0 };
+        let equal = matchers.iter().filter(|m| m.op == MatchOp::Equal && !m.value.is_empty());
+        let sizes = equal.map(|m| tenant.index.find(&m.name, &m.value).map_or(0, |pair| pair.postings.len()));
+        sizes.min().unwrap_or_else(|| tenant.index.all.len())
+    }
+
     /// Returns the matching series that may have samples the query needs, in id order.
     pub fn select(&mut self, matchers: &[Matcher], selection: impl Into<SampleSelection>) -> Vec<HeadSeries> {
         infallible(self.select_within(matchers, selection.into(), |_| Ok::<(), !>(())))
@@ -93,13 +107,13 @@ impl HeadReader<'_> {
     pub fn select_series<E>(
         &mut self,
         HeadMatches { ids, .. }: &HeadMatches,
-        Extract { selection, is_wanted, labels }: Extract<'_>,
+        Extract { selection, is_wanted, has_wanted_labels, labels }: Extract<'_>,
         mut known_labels: impl FnMut(u32) -> Option<Labels>,
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
         let (mut out, mut scratch, mut projection) = (Vec::new(), Columns::default(), labels.map(Projection::new));
         self.for_each_series_in(ids, selection, |head, _, series| {
-            if !is_wanted(series.hashes()) {
+            if !is_wanted(series.hashes()) || has_wanted_labels.is_some_and(|test| !test(&mut head.pairs_of(series))) {
                 return Ok(());
             }
             let cursor = series.cursor(selection, &mut scratch);

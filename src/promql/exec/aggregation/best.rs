@@ -9,16 +9,21 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
 use hashbrown::HashMap;
+use smallvec::SmallVec;
 
 use super::aggregate::Origin;
 use super::select_k::{SelectK, is_in_ratio, ratio_offset};
 use crate::annotations::Annotations;
-use crate::exec::column::Series;
+use crate::exec::column::{Column, Series};
 use crate::functions::window::is_absent;
 use crate::operator::AggregateOp as A;
+use metrolith_model::Labels;
 
 /// Up to this many input series, ties are broken as by Prometheus' heap, which must see them all.
 pub(crate) const MAX_HEAP_ORDER_SERIES: u64 = 10_000;
+
+/// The steps that are examined together: one line of the processor's cache, which a single step would read in vain.
+const STEPS_AT_ONCE: usize = 8;
 
 /// A series, and its place in the input if that matters.
 pub(crate) struct Ranked {
@@ -27,6 +32,10 @@ pub(crate) struct Ranked {
 }
 
 impl Ranked {
+    pub(crate) fn stored_labels(&self) -> &Labels {
+        self.origin.as_ref().map_or(&self.series.labels, |origin| &origin.labels)
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Origin>() + self.origin.as_ref().map_or(0, |origin| origin.labels.heap_bytes()) + self.series.bytes()
     }
@@ -73,34 +82,44 @@ impl SelectK<'_> {
             self.keys.write(&mut key, &ranked.series.labels, false);
             groups.entry_ref(key.as_str()).or_default().push(at);
         }
-        let (mut is_kept, mut worst_first) = (vec![false; all.len()], BinaryHeap::new());
-        for (group, step) in groups.values().flat_map(|group| (0..self.steps).map(move |step| (group, step))) {
-            let k = self.k(step, all.len());
-            for &at in group.iter().filter(|at| k > 0 && all[**at].series.column.has(step)) {
-                let score = match (self.op, all[at].series.column.values[step]) {
-                    (A::Limitk, _) => 0.0,
-                    (op, value) if is_absent(value) => {
-                        notes.info(self.span, format!("ignored histogram in {op} aggregation"));
+        let (mut is_kept, mut heaps) = (vec![false; all.len()], [const { BinaryHeap::new() }; STEPS_AT_ONCE]);
+        let firsts = (0..self.steps).step_by(STEPS_AT_ONCE);
+        for (group, first) in groups.values().flat_map(|group| firsts.clone().map(move |first| (group, first))) {
+            let steps = first..self.steps.min(first + STEPS_AT_ONCE);
+            let ks = SmallVec::<usize, STEPS_AT_ONCE>::from_iter(steps.clone().map(|step| self.k(step, all.len())));
+            for &at in group {
+                for ((step, &k), worst_first) in steps.clone().zip(&ks).zip(&mut heaps) {
+                    let Some(score) = (k > 0).then(|| self.score(&all[at].series.column, step, notes)).flatten() else {
                         continue;
+                    };
+                    let entry = (Score(score), &all[at].origin, at);
+                    if worst_first.len() <= k {
+                        worst_first.push(entry);
+                    } else if let Some(mut worst) = worst_first.peek_mut().filter(|worst| entry < **worst) {
+                        *worst = entry;
                     }
-                    (op, value) => {
-                        if op == A::Topk {
-                            value
-                        } else {
-                            -value
-                        }
-                    }
-                };
-                let entry = (Score(score), &all[at].origin, at);
-                if worst_first.len() <= k {
-                    worst_first.push(entry);
-                } else if let Some(mut worst) = worst_first.peek_mut().filter(|worst| entry < **worst) {
-                    *worst = entry;
                 }
             }
-            worst_first.drain().for_each(|(.., at)| is_kept[at] = true);
+            heaps.iter_mut().flat_map(BinaryHeap::drain).for_each(|(.., at)| is_kept[at] = true);
         }
         let mut is_kept = is_kept.into_iter();
         all.retain(|_| is_kept.next() == Some(true));
+    }
+
+    /// Higher is better. `None` if the series cannot be selected at this step.
+    #[inline(always)]
+    fn score(&self, column: &Column, step: usize, notes: &mut Annotations) -> Option<f64> {
+        let value = column.values[step];
+        match self.op {
+            A::Limitk => column.has(step).then_some(0.0),
+            op if is_absent(value) => {
+                if column.has(step) {
+                    notes.info(self.span, format!("ignored histogram in {op} aggregation"));
+                }
+                None
+            }
+            A::Topk => Some(value),
+            _ => Some(-value),
+        }
     }
 }

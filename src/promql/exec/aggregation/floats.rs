@@ -113,10 +113,10 @@ impl Floats {
 
     pub(crate) fn merge(&mut self, other: &Self) {
         match (self, other) {
-            (Self::Sum(sums), Self::Sum(more)) => sums.merge(more, |lane| lane),
+            (Self::Sum(sums), Self::Sum(more)) => sums.merge_alike(more),
             (Self::Counted { counts, sums }, Self::Counted { counts: more_counts, sums: more }) => {
                 fold(counts, more_counts, |count, more| count + more);
-                sums.merge(more, |lane| lane);
+                sums.merge_alike(more);
             }
             (Self::Values { steps, bytes }, Self::Values { steps: more, .. }) => {
                 for (kept, more) in steps.iter_mut().zip(more) {

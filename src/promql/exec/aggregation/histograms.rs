@@ -77,7 +77,7 @@ impl HistogramSum {
             let sum = self.sum_for(more.layout(), &more.metric);
             sum.hints |= more.hints;
             sum.histograms += more.histograms;
-            sum.totals.merge(&more.totals, |lane| lane);
+            sum.totals.merge_alike(&more.totals);
             sum.positive.merge(&more.positive);
             sum.negative.merge(&more.negative);
         }
@@ -103,7 +103,7 @@ impl HistogramSum {
     pub(super) fn finish(&self, is_mean: bool, span: Span, notes: &mut Annotations) -> Option<Histogram> {
         let (mut totals, mut hints, mut histograms) = (Sums::new(TOTALS), 0u8, 0.0f64);
         for sum in &self.layouts {
-            totals.merge(&sum.totals, |lane| lane);
+            totals.merge_alike(&sum.totals);
             hints |= sum.hints;
             histograms += sum.histograms;
         }

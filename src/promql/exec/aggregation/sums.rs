@@ -7,8 +7,6 @@
 //!
 //! *Not here:* what the lanes stand for (`aggregation::floats`, `aggregation::histograms`).
 
-use std::iter::repeat_n;
-
 use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
@@ -36,7 +34,7 @@ pub(crate) struct Sums {
 
 impl Sums {
     pub(crate) fn new(lanes: usize) -> Self {
-        let mut parts: SmallVec<f64, 2> = repeat_n(0.0, 2 * lanes).collect();
+        let mut parts = if lanes == 1 { SmallVec::from([0.0; 2]) } else { SmallVec::from(vec![0.0; 2 * lanes]) };
         parts[..lanes].fill(EMPTY);
         Self { parts, remainders: BTreeMap::new() }
     }
@@ -102,7 +100,9 @@ impl Sums {
                 let mut before = [[0.0; RUN]; 2];
                 for run in values.chunks(RUN) {
                     let (high, low) = self.parts.split_at_mut(lanes);
-                    if !add_run(&mut high[first..], &mut low[first..], run, &mut before) {
+                    // A short-lived series has no value at most steps.
+                    let is_empty = is_absent(run[0]) && run.iter().fold(true, |all, v| all & is_absent(*v));
+                    if !is_empty && !add_run(&mut high[first..], &mut low[first..], run, &mut before) {
                         (first..).zip(run).for_each(|(lane, v)| self.add(lane, *v));
                     }
                     first += RUN;
@@ -136,6 +136,19 @@ impl Sums {
         } else {
             self.add(lane, factors.iter().product());
         }
+    }
+
+    /// Adds each lane of `other` to the same lane here.
+    pub(crate) fn merge_alike(&mut self, other: &Self) {
+        let mut addends = [0.0; RUN];
+        for (parts, unused) in other.parts.chunks(other.lanes().max(1)).zip([EMPTY, 0.0]) {
+            for (first, run) in (0..).step_by(RUN).zip(parts.chunks(RUN)) {
+                let addend = |v: f64| if v.to_bits() == unused.to_bits() { ABSENT } else { v };
+                addends.iter_mut().zip(run).for_each(|(slot, v)| *slot = addend(*v));
+                self.add_all(first, &addends[..run.len()]);
+            }
+        }
+        other.remainders.iter().for_each(|(lane, remainder)| self.remainder(*lane).merge(remainder));
     }
 
     /// Adds each lane of `other` to the lane that `to` names.

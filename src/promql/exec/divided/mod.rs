@@ -32,6 +32,7 @@ use crate::plan::division::Division;
 use metrolith_model::Matcher;
 pub use output::Results;
 pub use piece::Read;
+pub use side::PartFilter;
 use side::{Part, SideIndex};
 pub use subtotals::{SimpleAggregation, Subtotal, SubtotalRow};
 

@@ -22,7 +22,7 @@ use crate::exec::labels::{KeyLabels, merge_equal};
 use crate::exec::profile::{Amount, ExprCost};
 use crate::exec::select_k::{SelectK, count_values};
 use crate::exec::set::signature_labels;
-use crate::exec::sort::sorted;
+use crate::exec::sort::sorted_by_labels;
 use crate::operator::AggregateOp as A;
 use crate::plan::division::{Division, Sink};
 use crate::plan::{NodeId, Op, Plan};
@@ -219,7 +219,12 @@ impl Reducer<'_> {
         budget: &mut Budget,
     ) -> Result<(Value, bool), Error> {
         let (node, notes) = (self.plan.node(self.root), &mut result.tallies.entry(self.root).or_default().notes);
-        let ranked = sorted(std::mem::take(&mut result.series), |a, b| a.origin.cmp(&b.origin), budget)?;
+        let mut ranked = std::mem::take(&mut result.series);
+        if ranked.iter().any(|ranked| ranked.origin.is_some()) {
+            ranked = sorted_by_labels(ranked, Ranked::stored_labels, budget)?;
+            let branches = ranked.chunk_by_mut(|a, b| a.stored_labels() == b.stored_labels());
+            branches.for_each(|branches| branches.sort_by(|a, b| a.origin.cmp(&b.origin)));
+        }
         let mut series = Vec::from_iter(ranked.into_iter().map(|ranked| ranked.series));
         if task.is_traced {
             series = merge_equal(series, budget)?;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use super::duplicates::{Loss, write_reserved};
 use super::link::{Link, LinkInputs, Passage, Receiver, Removal, VOID};
-use super::output::{ChainResult, Collector, Results, Tally, signature_keys};
-use super::side::{Part, SideIndex};
+use super::output::{ChainResult, Collector, Results, Tally, part_keys, signature_keys};
+use super::side::{Part, PartFilter, SideIndex};
 use super::{Task, Work};
 use crate::batches::{NextBatch, SelectKind, Selected};
 use crate::exec::column::{Series, Value};
@@ -37,11 +37,13 @@ pub struct Read<'a> {
     pub kind: SelectKind,
     /// If set, other labels may be left out, even if series then look the same.
     pub labels: Option<Vec<&'a str>>,
+    /// Series that fail this filter may be left out.
+    pub part: Option<PartFilter>,
 }
 
 impl<'a> Read<'a> {
     pub fn whole(request: &'a SelectRequest, kind: SelectKind) -> Self {
-        Self { request, narrowing: &[], kind, labels: None }
+        Self { request, narrowing: &[], kind, labels: None, part: None }
     }
 }
 
@@ -77,6 +79,7 @@ impl Work<'_> {
                         narrowing: &task.narrowing,
                         kind,
                         labels: Some(Vec::new()),
+                        part: self.part_filter(task),
                     });
                 }
                 reads[at].labels = reads[at].labels.take().zip(labels.as_ref()).map(|(mut all, more)| {
@@ -89,6 +92,14 @@ impl Work<'_> {
             }
         }
         (reads, indexes)
+    }
+
+    /// The first round reads all series, and so has the annotations, errors and counts of them all.
+    fn part_filter(&self, task: &Task) -> Option<PartFilter> {
+        let (consumer, part) = task.part.filter(|(_, part)| part.index > 0)?;
+        let keys = part_keys(self.division, consumer).ok()?;
+        let is_safe = self.tasks.len() == 1 && self.division.keeps_labels(&self.division.chains[&task.root]);
+        is_safe.then_some(PartFilter { keys, part })
     }
 
     /// Whether the chain neither removes a metric's name, nor can mention it in an annotation.

@@ -1,6 +1,7 @@
 //! Runs a chain in *rounds*, one for each part of a side or of the operands of a cut, and merges the results.
 //!
-//! *Invariants:* one part is held at a time. Every round reads all series again, but their reads and annotations count once.
+//! *Invariants:* one part is held at a time. Only the first round's reads and annotations count, so later rounds may
+//! leave out the stored series of other parts.
 //!
 //! *Not here:* what is cut (`plan::division`), choosing the number of parts (`query::pieces::attempts`).
 

@@ -16,8 +16,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::exec::column::Series;
 use crate::exec::control::Budget;
 use crate::exec::error::Error;
+use crate::exec::labels::{KeyLabels, is_reserved};
 use crate::exec::set::signature_labels;
 use crate::plan::division::Lookup;
+use metrolith_model::labels::push_canonical;
 use metrolith_model::{Labels, Matcher};
 
 /// Looking up more values in every index costs about what it can save.
@@ -38,6 +40,28 @@ impl Part {
 
     pub(super) fn has(self, signature: &str) -> bool {
         self.count <= 1 || xxh3_64(signature.as_bytes()) % u64::from(self.count) == u64::from(self.index)
+    }
+}
+
+/// Lets storage leave out series that the sink of a chain would drop, because they belong to another part.
+#[derive(Clone)]
+pub struct PartFilter {
+    pub(super) keys: KeyLabels,
+    pub(super) part: Part,
+}
+
+impl PartFilter {
+    /// Whether a stored series with these labels may be in the part. `signature` is a buffer.
+    pub fn may_have(&self, pairs: &mut dyn Iterator<Item = (&str, &str)>, signature: &mut String) -> bool {
+        signature.clear();
+        for (name, value) in pairs.filter(|(name, _)| self.keys.keeps(name)) {
+            // The chain may remove this label.
+            if is_reserved(name) {
+                return true;
+            }
+            push_canonical(signature, name, value);
+        }
+        self.part.has(signature)
     }
 }
 

@@ -11,6 +11,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use metrolith_model::turns;
+
+/// Name of the helper threads.
+pub const THREAD_NAME: &str = "query-helper";
+
 /// Thresholds for using helpers, and the sizes of their work units (runs).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WorkSplit {
@@ -70,6 +75,29 @@ impl Helpers {
 pub struct HelperPermits<'a> {
     pool: &'a Helpers,
     pub count: usize,
+}
+
+impl HelperPermits<'_> {
+    /// Runs a `new_help()` on each helper, and meanwhile `work` on this thread. A helper is returned when it is done.
+    pub fn run<T, F: FnOnce() + Send>(mut self, mut new_help: impl FnMut() -> F, work: impl FnOnce() -> T) -> T {
+        let outcome = std::thread::scope(|scope| {
+            for _ in 0..std::mem::take(&mut self.count) {
+                let (permit, turn, help) = (Self { pool: self.pool, count: 1 }, turns::for_helper(), new_help());
+                let help = move || {
+                    turns::take(turn, help);
+                    drop(permit);
+                };
+                // If a thread cannot be started, the others do its work.
+                drop(std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn_scoped(scope, help));
+            }
+            let outcome = work();
+            // The end of the scope waits for the helpers, which may be paused.
+            turns::set_waiting(true);
+            outcome
+        });
+        turns::set_waiting(false);
+        outcome
+    }
 }
 
 impl Drop for HelperPermits<'_> {

@@ -13,8 +13,7 @@
 //!
 //! *Not here:* the per-series computation (`pipeline::work`), the limit on helpers (`pipeline::helpers`).
 //!
-//! Threads do not keep partial sums: floating-point addition depends on order, and results must not depend on the
-//! number of cores. Runs align with the decode batches of blocks, so two threads rarely need the same pages.
+//! Runs align with the decode batches of blocks, so two threads rarely need the same pages.
 
 #[cfg(test)]
 mod tests;
@@ -39,9 +38,6 @@ const RUN_BYTES: usize = 4 << 20;
 
 /// Runs allowed in flight in addition to one per thread.
 const EXTRA_RUNS: usize = 2;
-
-/// Name of the helper threads.
-pub const THREAD_NAME: &str = "query-helper";
 
 /// A callback that consumes a computed series and its rank, which is its position in label order.
 pub type Take<'t> = dyn FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error> + 't;
@@ -140,25 +136,16 @@ pub fn run(
         max_in_flight: helpers.count + 1 + EXTRA_RUNS,
     };
     let (queue, cancel) = (&queue, context.cancel);
-    let outcome = std::thread::scope(|scope| {
+    let (model, decoded_bytes) = (worker.fork(), decoded_bytes * helpers.count);
+    let new_help = || {
+        let worker = model.fork();
+        move || queue.run_helper(worker, cancel)
+    };
+    helpers.run(new_help, || {
         // Stop the helpers on every exit path, so that none is left waiting.
         let _stop = StopOnDrop(queue);
-        for _ in 0..helpers.count {
-            let helper_worker = worker.fork();
-            let turn = turns::for_helper();
-            let help = move || turns::take(turn, || queue.run_helper(helper_worker, cancel));
-            // If spawning fails, continue with fewer threads.
-            if std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn_scoped(scope, help).is_err() {
-                break;
-            }
-        }
-        let outcome = queue.consume_in_order(worker, decoded_bytes * helpers.count, context, take);
-        // The end of the scope waits for the helpers, which may be paused.
-        turns::set_waiting(true);
-        outcome
-    });
-    turns::set_waiting(false);
-    outcome
+        queue.consume_in_order(worker, decoded_bytes, context, take)
+    })
 }
 
 /// The work queue shared by the query thread and its helpers.

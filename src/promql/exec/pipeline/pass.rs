@@ -20,7 +20,7 @@ use crate::batches::{NextBatch, SeriesBatches};
 use crate::exec::column::Series;
 use crate::exec::error::Error;
 use crate::exec::evaluate::Evaluation;
-use crate::exec::sort::sorted;
+use crate::exec::sort::sorted_by_labels;
 use crate::plan::NodeId;
 use metrolith_model::Labels;
 
@@ -191,7 +191,7 @@ impl Pass<'_> {
             key_bytes += bytes;
             all.extend(keys.cloned().zip(series));
         }
-        let all = sorted(all, |(a, _), (b, _)| a.cmp(b), context.budget)?;
+        let all = sorted_by_labels(all, |(key, _)| key, context.budget)?;
         context.budget.release(0, key_bytes);
         Ok(all.into_iter().map(|(_, series)| series).collect())
     }

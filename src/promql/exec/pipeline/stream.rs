@@ -95,29 +95,6 @@ impl Context<'_> {
     }
 }
 
-/// Maps series to their partitions.
-pub enum Partitions {
-    /// All series are in this partition.
-    Same(u32),
-    /// Partitions indexed by rank.
-    Different(Vec<u32>),
-}
-
-impl Partitions {
-    /// The partition of the series with this rank.
-    #[inline(always)]
-    pub fn of(&self, rank: u32) -> u32 {
-        match self {
-            Self::Same(partition) => *partition,
-            Self::Different(by_rank) => by_rank.get(rank as usize).copied().unwrap_or_default(),
-        }
-    }
-
-    pub fn heap_bytes(&self) -> usize {
-        if let Self::Different(by_rank) = self { size_of_val(&**by_rank) } else { 0 }
-    }
-}
-
 /// Number of series between attempts to borrow helpers.
 const HELPER_RETRY_SERIES: usize = 64;
 
@@ -202,20 +179,6 @@ impl Pipeline {
     /// The metric name of the first series.
     pub fn metric(&self) -> Option<&str> {
         self.series.as_slice().first().map(|(_, input)| input.labels().metric())
-    }
-
-    /// The partitions of the input series.
-    pub fn partitions(&self) -> Partitions {
-        let series = self.series.as_slice();
-        let first = series.first().map_or(0, |(_, input)| input.partition());
-        if series.iter().all(|(_, input)| input.partition() == first) {
-            return Partitions::Same(first);
-        }
-        let mut by_rank = vec![0; series.len()];
-        for (rank, input) in series {
-            by_rank[*rank as usize] = input.partition();
-        }
-        Partitions::Different(by_rank)
     }
 
     /// Whether two input series may have equal labels after name removal. Compares only hashes. Returns `true` for any

@@ -50,14 +50,6 @@ impl InputSeries {
         }
     }
 
-    /// The storage partition; 0 for a computed series.
-    pub fn partition(&self) -> u32 {
-        match self {
-            Self::Stored(series) => series.partition,
-            Self::Made(_) => 0,
-        }
-    }
-
     /// The batch that the series is decoded with; 0 if it is decoded individually.
     pub fn batch(&self) -> u32 {
         match self {

@@ -236,11 +236,27 @@ impl Division {
         self.chains.values().any(|chain| self.cut_sides(chain) > 0)
     }
 
+    /// Whether an operand of a cut is estimated at over `parts`, and keeps all the series that it selects.
+    pub fn surely_needs_parts(&self, parts: u32) -> bool {
+        let is_plain = |id: &NodeId| matches!(self.plan.node(*id).op, Op::Select { .. } | Op::RangeCall { .. });
+        let is_too_large = |root: &NodeId| {
+            let chain = self.chains.get(root).filter(|chain| chain.sink == Sink::Series);
+            self.parts(*root) > parts
+                && chain.is_some_and(|chain| chain.nodes.iter().all(is_plain) && self.narrowings(chain).is_empty())
+        };
+        self.chains.values().flat_map(|chain| &chain.cut).flat_map(|cut| &cut.operands).any(is_too_large)
+    }
+
+    /// Whether the series that leave a chain have the labels that they are stored with, but for the reserved ones.
+    pub(crate) fn keeps_labels(&self, chain: &Chain) -> bool {
+        chain.cut.is_none()
+            && chain.sides.values().all(|side| side.supply == Supply::Local)
+            && chain.nodes.iter().all(|id| self.relabeling(*id).is_none())
+    }
+
     /// The metric of a chain whose series keep their other labels.
     fn unchanged_metric(&self, chain: &Chain) -> Option<&str> {
-        let is_unchanged = chain.sides.values().all(|side| side.supply == Supply::Local)
-            && chain.nodes.iter().all(|id| self.relabeling(*id).is_none());
-        self.metric(chain).filter(|_| is_unchanged)
+        self.metric(chain).filter(|_| self.keeps_labels(chain))
     }
 
     /// The name that all series of the leaf have.

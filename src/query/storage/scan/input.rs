@@ -21,8 +21,8 @@ use crate::storage::gather::SERIES_BYTES;
 use crate::storage::merge::CommitOrder;
 use crate::storage::rollups::{BlockRead, BlockSelector, Content};
 use metrolith_env::rng;
-use metrolith_model::Labels;
 use metrolith_model::error::{Error, Kind};
+use metrolith_model::{Labels, SeriesHashes, TimeRange};
 use metrolith_promql::exec::helpers::Helpers;
 use metrolith_storage::block::order::{self, Key};
 use metrolith_storage::block::{self, OpenBlock, PackedHours, PackedSeries, SeriesCursor, SeriesRow};
@@ -89,8 +89,18 @@ impl<'a> Inputs<'a> {
         self.0.iter().map(Input::remaining).sum()
     }
 
+    /// The candidates that each index has found. A small block has none, and adds little.
+    fn indexed(&self) -> impl Iterator<Item = (TimeRange, u64)> + Clone {
+        let indexed = self.0.iter().filter(|input| !input.block.is_scanned());
+        indexed.map(|input| (input.read.block.tags.range, input.remaining() as u64))
+    }
+
     pub(super) fn candidates_at_end(&self) -> u64 {
-        series_at_end(self.0.iter().map(|input| (input.read.block.tags.range, input.remaining() as u64)))
+        series_at_end(self.indexed())
+    }
+
+    pub(super) fn indexed_rows(&self) -> usize {
+        self.indexed().map(|(_, candidates)| candidates as usize).sum()
     }
 
     pub(super) fn rewind(&mut self) {
@@ -100,12 +110,13 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// Loads all rows, and fails as [`Kind::Limited`] after `max_rows`. The number of candidates cannot tell that in
-    /// advance: in a block without postings, all series may be candidates.
+    /// Loads all rows, and fails as [`Kind::Limited`] after `max_rows`. The number of candidates cannot always tell
+    /// that in advance: they may belong to other pieces, and in a small block all series are candidates.
     pub(super) async fn load_all(&mut self, selector: &BlockSelector<'a>, max_rows: usize) -> Result<(), Error> {
         let (hours, rows) = (self.hours(), AtomicUsize::new(0));
         let helpers = helpers_for(selector, self.remaining());
-        let loads: Vec<_> = self.0.iter_mut().map(|input| input.load_all(selector, &rows, max_rows)).collect();
+        let loads: Vec<_> =
+            self.0.iter_mut().map(|input| input.load(selector, usize::MAX, Some((&rows, max_rows)))).collect();
         read_all(loads, hours, helpers).await.map(drop)
     }
 
@@ -136,7 +147,7 @@ impl<'a> Inputs<'a> {
             for input in &mut self.0 {
                 let share = (rows * input.remaining() / remaining).max(rows / inputs) + 1;
                 let ahead = input.rows.len() - input.before(&horizon).len();
-                loads.push(input.load(selector, if 2 * ahead < share { share } else { 0 }));
+                loads.push(input.load(selector, if 2 * ahead < share { share } else { 0 }, None));
             }
             read_all(loads, hours, helpers_for(selector, rows.min(remaining))).await?;
         }
@@ -219,52 +230,43 @@ impl<'a> Input<'a> {
         self.rest = None;
     }
 
-    /// Loads the rows among the next `candidates`.
-    async fn load(&mut self, selector: &BlockSelector<'a>, candidates: usize) -> Result<Option<()>, Error> {
-        let Some(mut rest) = self.rest.as_ref().filter(|_| candidates > 0).cloned() else { return Ok(None) };
-        let (ids, charge) = (rest.take_ids(candidates), Charge::new(selector.budget, false));
-        let (is_wanted, admit) = (|series| selector.is_wanted(series), |bytes: usize| charge.add(bytes));
-        let load = self.block.rows(&ids, &selector.matchers, self.read.range(), &is_wanted, &admit);
-        let rows = selector.observe(&self.read.block, 0, Box::pin(load.map_err(storage_error)), |_| 0).await?;
-        drop(charge);
-        self.append(rows, (rest.remaining() > 0).then_some(rest))
-    }
-
-    /// `count` is the number of rows that all inputs have found.
-    async fn load_all(
+    /// Loads the rows among the next `candidates`. `limit` has the number of rows that all inputs have found, and the
+    /// most that they may find.
+    async fn load(
         &mut self,
         selector: &BlockSelector<'a>,
-        count: &AtomicUsize,
-        max_rows: usize,
+        candidates: usize,
+        limit: Option<(&AtomicUsize, usize)>,
     ) -> Result<Option<()>, Error> {
+        let Some(mut rest) = self.rest.as_ref().filter(|_| candidates > 0).cloned() else { return Ok(None) };
         let charge = Charge::new(selector.budget, false);
-        let is_wanted = |series| {
-            let is_wanted = selector.is_wanted(series);
-            // Most rows belong to other leaves, and all threads share the counter.
-            if is_wanted {
-                count.fetch_add(1, Ordering::Relaxed);
+        let in_subset = selector.subset().map(|subset| |series: SeriesHashes| subset.has_series(series));
+        let is_wanted = in_subset.as_ref().map(|is_wanted| is_wanted as &(dyn Fn(SeriesHashes) -> bool + Sync));
+        let mut signature = String::new();
+        let mut admit = |rows: &mut Vec<SeriesRow>| {
+            rows.retain(|row| {
+                selector.part.as_ref().is_none_or(|part| part.may_have(&mut row.labels.iter(), &mut signature))
+            });
+            if limit.is_some_and(|(count, max)| count.fetch_add(rows.len(), Ordering::Relaxed) + rows.len() > max) {
+                return Err(block::Error::Refused(Error::new(Kind::Limited, "too many series for one batch")));
             }
-            is_wanted
+            charge.add(rows.iter().map(|row| row.labels.heap_bytes()).sum())
         };
-        let admit = |bytes: usize| match count.load(Ordering::Relaxed) > max_rows {
-            true => Err(block::Error::Refused(Error::new(Kind::Limited, "too many series for one batch"))),
-            false => charge.add(bytes),
-        };
-        let load = self.block.select(&selector.matchers, self.read.range(), &is_wanted, &admit);
+        let range = self.read.range();
+        let load = self.block.take_rows((&mut rest, candidates), &selector.matchers, range, is_wanted, &mut admit);
         let rows = selector.observe(&self.read.block, 0, Box::pin(load.map_err(storage_error)), |_| 0).await?;
         drop(charge);
-        self.append(rows, None)
-    }
-
-    /// Completes a load. Returns `None` if it was skipped.
-    fn append(&mut self, rows: Option<Vec<SeriesRow>>, rest: Option<SeriesCursor>) -> Result<Option<()>, Error> {
-        let Some(rows) = rows else {
+        let Some(mut rows) = rows else {
             self.close();
             return Ok(None);
         };
         self.rows_charge.add(bytes_of(&rows)).map_err(storage_error)?;
-        self.rows.extend(rows);
-        self.rest = rest;
+        if self.rows.is_empty() {
+            self.rows = rows;
+        } else {
+            self.rows.append(&mut rows);
+        }
+        self.rest = (rest.remaining() > 0).then_some(rest);
         Ok(Some(()))
     }
 

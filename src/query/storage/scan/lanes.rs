@@ -20,7 +20,7 @@ use crate::rule::{RuleQuery, with_rule};
 use crate::storage::blocks::BLOCKS_IN_FLIGHT;
 use metrolith_catalog::store::fetch_stats::{self, with_fetch_stats};
 use metrolith_model::error::Error;
-use metrolith_model::{turns, work_limit};
+use metrolith_model::work_limit;
 use metrolith_promql::exec::helpers::Helpers;
 
 /// So many rows take some milliseconds, many times the start of a thread.
@@ -92,19 +92,7 @@ fn poll_each<'f>(helpers: &Helpers, lanes: Vec<Lane<'f>>, waker: &Waker) -> Resu
             }
         }
     };
-    std::thread::scope(|scope| {
-        for _ in 0..permits.count {
-            let turn = turns::for_helper();
-            let help = move || turns::take(turn, work);
-            if let Err(error) = std::thread::Builder::new().name("query-helper".into()).spawn_scoped(scope, help) {
-                tracing::debug!(%error, "cannot start a thread, selecting series without it");
-            }
-        }
-        work();
-        // The end of the scope waits for the helpers, which may be paused.
-        turns::set_waiting(true);
-    });
-    turns::set_waiting(false);
+    permits.run(|| work, work);
     unfinished.into_inner().into_iter().collect()
 }
 

@@ -9,8 +9,8 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use super::*;
 use crate::jobs::budget::{NodeBudget, QueryBudget, QueryScope};
 use crate::storage::blocks::BlockReaders;
-use crate::storage::partitions::Partitioner;
 use crate::storage::rollups::TableBlocks;
+use crate::storage::select::SeriesOrder;
 use metrolith_catalog::store::catalog::{Block, BlockFile, BlockTags};
 use metrolith_catalog::store::layout::{HOURLY, RAW, kind_name};
 use metrolith_model::histogram::kept_samples;
@@ -141,7 +141,8 @@ impl BatchSource for Fleet {
             matchers: request.matchers.clone(),
             selection: request.sight,
             blocks: TableBlocks { raw: self.raw.clone(), rollups: self.rollups.clone(), ..TableBlocks::default() },
-            partitioner: Partitioner::new(None, &TenantId::anonymous()),
+            order: if matches!(kind, SelectKind::Unsorted) { SeriesOrder::Any } else { SeriesOrder::Labels },
+            part: None,
             retention: None,
             local: None,
             trace: None,

@@ -26,6 +26,12 @@ use metrolith_model::{Labels, Matcher, SeriesHashes, TimeRange, TimeRanges};
 /// The labels of so many series are built before their memory is charged.
 const ROWS_PER_ADMISSION: usize = 64;
 
+type RowCheck<'a> = dyn FnMut(&mut Vec<SeriesRow>) -> Result<()> + Send + 'a;
+
+fn by_size<'a>(admit: &'a AllocationCheck<'a>) -> impl FnMut(&mut Vec<SeriesRow>) -> Result<()> + Send + 'a {
+    |rows| admit(rows.iter().map(|row| row.labels.heap_bytes()).sum())
+}
+
 /// A series as the series file lists it.
 #[derive(Debug, Clone)]
 pub struct SeriesRow {
@@ -79,6 +85,14 @@ impl SeriesCursor {
         self.remaining = self.candidates.within(self.next_id..u32::MAX).map(|run| run.len()).sum();
     }
 
+    fn take_runs(&mut self, max: usize) -> Arc<IdRuns> {
+        if self.next_id > 0 || max < self.remaining {
+            return Arc::new(IdRuns::of_ids(&self.take_ids(max)));
+        }
+        (self.next_id, self.remaining) = (u32::MAX, 0);
+        Arc::clone(&self.candidates)
+    }
+
     /// Takes up to `max` ids, ascending.
     pub fn take_ids(&mut self, max: usize) -> Vec<u32> {
         let mut ids: Vec<u32> = Vec::new();
@@ -101,9 +115,14 @@ impl OpenBlock {
         Ok(SeriesCursor { next_id: 0, remaining: candidates.count(), candidates })
     }
 
+    /// Whether the block is so small that all its series are candidates, whatever the selector.
+    pub fn is_scanned(&self) -> bool {
+        self.postings.is_none() && self.series_count() <= self.max_scanned_series
+    }
+
     pub(super) async fn candidates(&self, matchers: &[Matcher]) -> Result<Arc<IdRuns>> {
         let Some(file) = &self.series else { return Ok(Arc::default()) };
-        let is_scanned = self.postings.is_none() && self.series_count() <= self.max_scanned_series;
+        let is_scanned = self.is_scanned();
         // A matcher that accepts the empty value mostly selects nearly all series, unless it lists other values too.
         let is_list = |m: &Matcher| m.required_pattern().and_then(Pattern::literals).is_some_and(|all| all.len() > 1);
         let narrows = |m: &Matcher| !m.matches_empty() || self.postings.is_some() && is_list(m);
@@ -127,7 +146,7 @@ impl OpenBlock {
     #[metrolith_macros::boxed]
     pub async fn estimate_series(&self, matchers: &[Matcher]) -> Result<usize> {
         let candidates = self.candidates(matchers).await?;
-        if self.postings.is_some() || self.series_count() > self.max_scanned_series {
+        if !self.is_scanned() {
             return Ok(candidates.count());
         }
         // In a small block, all series are candidates.
@@ -168,7 +187,7 @@ impl OpenBlock {
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<SeriesRow>> {
         let candidates = self.candidates(matchers).await?;
-        self.select_among(&candidates, matchers, range, wanted, admit).await
+        self.select_among(&candidates, matchers, range, Some(wanted), &mut by_size(admit)).await
     }
 
     /// Like [`OpenBlock::select`], among `ids` from a [`SeriesCursor`].
@@ -180,7 +199,20 @@ impl OpenBlock {
         wanted: &(dyn Fn(SeriesHashes) -> bool + Sync),
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<SeriesRow>> {
-        self.select_among(&IdRuns::of_ids(ids), matchers, range, wanted, admit).await
+        self.select_among(&IdRuns::of_ids(ids), matchers, range, Some(wanted), &mut by_size(admit)).await
+    }
+
+    /// Like [`OpenBlock::rows`], for up to `max` ids that it takes from `cursor`. Without `wanted`, it computes no shard
+    /// keys. `admit` receives a few rows at a time, and may remove some.
+    pub async fn take_rows(
+        &self,
+        (cursor, max): (&mut SeriesCursor, usize),
+        matchers: &[Matcher],
+        range: TimeRange,
+        wanted: Option<&(dyn Fn(SeriesHashes) -> bool + Sync)>,
+        admit: &mut RowCheck<'_>,
+    ) -> Result<Vec<SeriesRow>> {
+        self.select_among(&cursor.take_runs(max), matchers, range, wanted, admit).await
     }
 
     async fn select_among(
@@ -188,21 +220,21 @@ impl OpenBlock {
         ids: &IdRuns,
         matchers: &[Matcher],
         range: TimeRange,
-        wanted: &(dyn Fn(SeriesHashes) -> bool + Sync),
-        admit: &AllocationCheck<'_>,
+        wanted: Option<&(dyn Fn(SeriesHashes) -> bool + Sync)>,
+        admit: &mut RowCheck<'_>,
     ) -> Result<Vec<SeriesRow>> {
-        let mut found = Vec::new();
+        let (mut found, mut next) = (Vec::new(), Vec::new());
         let mut add = |group: &Arc<SeriesGroup>| -> Result<()> {
             let (rows, hidden) = self.tombstones.visible(group, ids, matchers, range);
             for rows in rows.chunks(ROWS_PER_ADMISSION) {
-                let from = found.len();
                 for &row in rows {
                     let mut labels = None;
-                    if wanted(group.hashes(row, &mut labels)) {
-                        found.push(SeriesRow::with_labels(group, row, labels, &hidden));
+                    if wanted.is_none_or(|wanted| wanted(group.hashes(row, &mut labels))) {
+                        next.push(SeriesRow::with_labels(group, row, labels, &hidden));
                     }
                 }
-                admit(found[from..].iter().map(|series| series.labels.heap_bytes()).sum())?;
+                admit(&mut next)?;
+                found.append(&mut next);
             }
             Ok(())
         };

@@ -28,7 +28,7 @@ fn check(series: &[Vec<f64>]) {
         part.add_all(0, values);
         part.add_squares([steps, 2 * steps], values);
     }
-    sums.merge(&merged, |lane| lane);
+    sums.merge_alike(&merged);
     for lane in (0..3 * steps).filter(|lane| sent.has(*lane)) {
         let mut bytes = Vec::new();
         sent.write(lane, &mut bytes);

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures::executor::block_on;
 use futures::future::BoxFuture;
 
-use super::THREAD_NAME;
 use crate::exec::control::{CancelToken, Limits};
 use crate::exec::error::Error as EvalError;
 use crate::exec::helpers::Helpers;
+use crate::exec::helpers::THREAD_NAME;
 use crate::exec::result::QueryResult;
 use crate::exec::{Engine, EngineOptions, Times};
 use crate::source::{SampleCursor, SelectRequest, SelectedSeries, SeriesSet, Source};
@@ -75,7 +75,6 @@ impl Source for NumberedSource {
         let series = (0..self.series).map(|number| SelectedSeries {
             labels: Labels::from_pairs([("__name__", "m"), ("n", &format!("{number:05}"))]),
             place: (number * 7919 % self.series) as u32,
-            partition: 0,
             batch: 1 + ((number * 7919 % self.series) / 5) as u32,
             cursor: Box::new(Cursor { number, on_read: Arc::clone(&self.on_read), done: false }),
         });

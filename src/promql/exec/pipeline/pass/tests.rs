@@ -17,7 +17,7 @@ use metrolith_model::{Labels, StepGrid};
 const SERIES: u32 = 17;
 const RANGE: Times = Times::Range(StepGrid { start: 30_000, end: 90_000, step: 30_000 });
 
-/// Has three partitions, and a reading order that is not label order.
+/// Has a reading order that is not label order.
 struct TestSource {
     all: MemorySource,
     /// The places per batch; `None` to answer whole.
@@ -59,7 +59,7 @@ impl BatchSource for TestSource {
         Box::pin(async move {
             let mut set = self.all.select(request).await?;
             for (n, series) in (0u32..).zip(&mut set.series) {
-                (series.partition, series.place) = (n % 3, (n * 7 + 5) % SERIES);
+                series.place = (n * 7 + 5) % SERIES;
             }
             let Some(batch) = self.batch.filter(|_| delivery != Delivery::Whole) else { return Ok(set.into()) };
             let batches = TestBatches { all: set.series, batch, next: 0, has_restarted: false };

@@ -32,8 +32,7 @@ impl SampleCursor for Rollup {
 
 impl Source for Rollup {
     fn select<'a>(&'a self, _: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        let series =
-            SelectedSeries { labels: self.0.labels.clone(), place: 0, partition: 0, batch: 0, cursor: self.fork() };
+        let series = SelectedSeries { labels: self.0.labels.clone(), place: 0, batch: 0, cursor: self.fork() };
         Box::pin(async { Ok(SeriesSet { series: vec![series], warnings: Vec::new() }) })
     }
 }
