@@ -19,8 +19,8 @@ use crate::storage::federated::Branch;
 use metrolith_model::error::Error;
 use metrolith_model::labels::{Labels, series_hash};
 use metrolith_model::{METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
-use metrolith_storage::block::{self, OpenBlock, SeriesRow};
-use metrolith_storage::head::{HeadPartKind, HeadReader, Outline, Reduction};
+use metrolith_storage::block::{self, OpenBlock, SeriesOutline, SeriesRow};
+use metrolith_storage::head::{HeadPartKind, HeadReader, Reduction};
 
 /// Up to this many metrics are selected by name. For more, all series are scanned.
 const MAX_SELECTED_NAMES: usize = 1000;
@@ -107,18 +107,16 @@ impl Querier {
             let reduction = Some(Reduction::Outlines(METRIC_NAME));
             let query = HeadQuery { tenant, kind: HeadPartKind::Samples, reduction, matchers: &matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-                head.outlines(matchers, range, METRIC_NAME, |Outline { hash, value, spans }| {
-                    add(value, hash, spans.iter().map(|span| span.range.end).max())
-                })
+                head.for_each_end((matchers, range), METRIC_NAME, |name, hash, last_ms| add(name, hash, Some(last_ms)))
             };
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
             let (add, matchers) = (&Mutex::new(&mut add), &matchers);
             let read = |block: OpenBlock| async move {
-                let mut each = |s: SeriesRow| {
-                    (**add.lock())(s.labels.metric(), s.hash, Some(s.span.end)).map_err(block::Error::Refused)
+                let mut each = |s: SeriesOutline<'_>| {
+                    (**add.lock())(s.value, s.hash, Some(s.span.end)).map_err(block::Error::Refused)
                 };
-                block.for_each_series(matchers, range, &mut each).await
+                block.for_each_outline((matchers, range), METRIC_NAME, &mut each).await
             };
             self.blocks.read_each(&self.blocks_with_series(query, blocks, budget), Files::Labels, read).await?;
         }

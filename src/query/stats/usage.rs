@@ -29,7 +29,7 @@ use metrolith_catalog::store::catalog::Block;
 use metrolith_model::error::Error;
 use metrolith_model::time::DAY_MS;
 use metrolith_model::{Matcher, TenantId, TimeRange};
-use metrolith_storage::block::{self, OpenBlock, SeriesRow, SeriesUsage};
+use metrolith_storage::block::{self, OpenBlock, SeriesOutline, SeriesUsage};
 use metrolith_storage::head::{HeadPartKind, HeadReader, Outline, Reduction};
 
 const BLOCKS_IN_FLIGHT: usize = 4;
@@ -208,15 +208,18 @@ impl<'a> UsageCounter<'a> {
         shares: &[SeriesUsage],
     ) -> Result<(), Error> {
         let (request, shared_bytes) = (self.request, SeriesUsage::shared_bytes(shares, block.bytes()));
-        let mut add = |series: SeriesRow| -> block::Result<()> {
+        let mut add = |series: SeriesOutline<'_>| -> block::Result<()> {
             let Some(share) = shares.get(series.id as usize) else { return Ok(()) };
             let volume = Volume::in_block(block, share.samples, share.value_bytes + shared_bytes);
             let volume = self.add_to_days(series.span, volume).map_err(block::Error::Refused)?;
-            let row = self.series_row(series.labels.get(request.label_name()), series.hash);
+            let row = self.series_row(series.value, series.hash);
             row.map_err(block::Error::Refused)?.volume.add(&volume, 1.0);
             Ok(())
         };
-        reader.for_each_series(&request.matchers, request.range, &mut add).await.map_err(read_error)
+        reader
+            .for_each_outline((&request.matchers, request.range), request.label_name(), &mut add)
+            .await
+            .map_err(read_error)
     }
 }
 

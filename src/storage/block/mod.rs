@@ -56,7 +56,7 @@ pub use read::packed_hours::{HourSelection, PackedHours, RollupSeries};
 pub use read::reader::{BlockReader, BlockSeries};
 pub use read::select::AllocationCheck;
 pub use read::sizes::{ColumnSize, FileSizes};
-pub use read::usage::SeriesUsage;
+pub use read::usage::{SeriesOutline, SeriesUsage};
 pub use schema::FileKind;
 pub use write::finished::FileBounds;
 pub use write::finished::{FinishedBlock, FinishedFile};

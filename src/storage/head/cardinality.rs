@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use roaring::RoaringBitmap;
 
 use super::matching::infallible;
-use super::reader::{HeadReader, ITEMS_PER_SLICE, VALUE_WORK};
+use super::reader::{HeadReader, ITEMS_PER_SLICE, SERIES_WORK, VALUE_WORK};
 use super::reduced::LabelPairs;
-use metrolith_model::Matcher;
+use metrolith_model::{Matcher, TimeRange};
 
 impl HeadReader<'_> {
     /// Returns every label pair of the matching series with its series count. `admit` receives the bytes by which the
@@ -75,6 +75,33 @@ impl HeadReader<'_> {
         })?;
         pairs.series = selected.map_or_else(|| self.series(), |ids| ids.len());
         Ok(pairs)
+    }
+
+    /// Calls `visit` with the value of `label`, the hash and the last time of each outline that [`HeadReader::outlines`]
+    /// would give. Most series need no look at a chunk for that.
+    pub fn for_each_end<E>(
+        &mut self,
+        (matchers, range): (&[Matcher], TimeRange),
+        label: &str,
+        mut visit: impl FnMut(&str, u64, i64) -> Result<(), E>,
+    ) -> Result<(), E> {
+        for outline in self.head().reduced.outlines() {
+            let last = outline.spans.iter().map(|span| span.range.end).max();
+            last.map_or(Ok(()), |last| visit(outline.value, outline.hash, last))?;
+        }
+        let ids = self.matching(matchers);
+        self.for_each_series(&ids, |head, tenant, series| {
+            let newest = series.floats.last_t();
+            let last = match !series.floats.is_empty() && range.contains(newest) {
+                true => Some(newest),
+                false => series.chunks_in(range).iter().map(|chunk| chunk.last_t()).max(),
+            };
+            if let Some(last) = last {
+                let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), label);
+                visit(value, series.hash, last)?;
+            }
+            Ok(SERIES_WORK)
+        })
     }
 
     /// Number of the tenant's series.

@@ -281,6 +281,17 @@ mod tests {
                 prop_assert_eq!(texts(head, label, selection), Vec::from_iter(expected.iter().copied()));
             }
 
+            let part = sent(&head, (HeadPartKind::Samples, Some(Reduction::Outlines("pod"))), selection);
+            let [own, of_part] = [&head, &part].map(|mut head| {
+                let (tenant, mut ends) = (TenantId::anonymous(), Vec::new());
+                infallible(HeadReader::new(&mut head, &tenant).for_each_end(selection, "pod", |pod, hash, last| {
+                    ends.push((pod.to_owned(), hash, last));
+                    Ok(())
+                }));
+                ends
+            });
+            prop_assert_eq!((own.len(), own), (series.len(), of_part));
+
             let part = sent(&head, (HeadPartKind::Labels, Some(Reduction::First(limit))), selection);
             let first = BTreeSet::from_iter(part.slab.iter().map(|(_, series)| part.labels_of(series)));
             prop_assert_eq!(first, series.into_iter().take(limit).collect());

@@ -172,6 +172,12 @@ impl SeriesGroup {
         pairs
     }
 
+    /// The value of a label in each of `rows`; empty where it is absent.
+    pub(super) fn values<'a>(&'a self, name: &'a str, rows: &'a [u32]) -> impl Iterator<Item = &'a str> {
+        let label = self.label(name);
+        rows.iter().map(move |row| label.texts().get(label.cell(*row)))
+    }
+
     /// From the first to the last timestamp of a series.
     #[inline]
     pub(crate) fn span(&self, row: u32) -> TimeRange {

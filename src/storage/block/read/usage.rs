@@ -1,12 +1,15 @@
 //! Attributes the samples and bytes of a block to its series, without reading their values.
 
+use std::sync::Arc;
+
 use parquet::file::metadata::ParquetMetaData;
 
+use super::index::SeriesGroup;
 use super::open::OpenBlock;
 use super::rows_file::RowsFile;
 use super::timeline_view::read_timelines;
 use crate::block::Result;
-use metrolith_model::TimeRange;
+use metrolith_model::{Matcher, TimeRange};
 
 /// Row groups whose rows are in memory at once.
 const GROUPS_PER_FETCH: usize = 32;
@@ -26,7 +29,41 @@ impl SeriesUsage {
     }
 }
 
+/// What counting a series takes.
+pub struct SeriesOutline<'a> {
+    /// The position in block order.
+    pub id: u32,
+    pub hash: u64,
+    /// The value of the label that is counted by.
+    pub value: &'a str,
+    pub span: TimeRange,
+}
+
 impl OpenBlock {
+    /// Like [`OpenBlock::for_each_series`], but builds labels only for the hashes that no read has computed yet.
+    #[metrolith_macros::boxed]
+    pub async fn for_each_outline(
+        &self,
+        (matchers, range): (&[Matcher], TimeRange),
+        label: &str,
+        each: &mut (dyn FnMut(SeriesOutline<'_>) -> Result<()> + Send),
+    ) -> Result<()> {
+        let ids = self.candidates(matchers).await?;
+        let mut pass = |group: &Arc<SeriesGroup>| -> Result<()> {
+            let (rows, _) = self.tombstones.visible(group, &ids, matchers, range);
+            for (&row, value) in rows.iter().zip(group.values(label, &rows)) {
+                each(SeriesOutline {
+                    id: group.id(row),
+                    hash: group.hash(row, &mut None),
+                    value,
+                    span: group.span(row),
+                })?;
+            }
+            Ok(())
+        };
+        self.visit(&ids, &mut pass).await
+    }
+
     /// Returns the usage of every series, in block order.
     #[metrolith_macros::boxed]
     pub async fn usage(&self) -> Result<Vec<SeriesUsage>> {
