@@ -176,8 +176,12 @@ fn tag_labels<'a>(series: &'a [u8], tags: &mut Tags<'a>, options: &'a Options) -
     }
     // The sort is stable, so the last tag of a name wins.
     tags.sort_by(|a, b| a.0.cmp(&b.0));
-    let distinct = tags.chunk_by(|a, b| a.0 == b.0).filter_map(|equal| equal.last());
-    Ok(Labels::from_sorted(distinct.map(|(name, value)| (&**name, &**value))))
+    // `Labels::from_sorted` would keep a buffer of the longest line's size in each thread.
+    let mut canonical = String::with_capacity(series.len());
+    for (name, value) in tags.chunk_by(|a, b| a.0 == b.0).filter_map(|equal| equal.last()) {
+        push_canonical(&mut canonical, name, value);
+    }
+    Labels::from_canonical(&canonical).ok_or("an extra label has no name")
 }
 
 /// Writes the label sets of a line's fields, which differ only in the metric name.
