@@ -95,14 +95,8 @@ impl TenantMap {
     /// Like [`Self::shard_of`], but does not compute a key that cannot matter.
     #[inline]
     pub fn shard_of_labels(&self, hash: u64, canonical: &str) -> ShardId {
-        self.shard_of(self.hashes_of(hash, canonical))
-    }
-
-    /// What [`Self::shard_of`] needs of a series, without a key that cannot matter.
-    #[inline]
-    pub fn hashes_of(&self, hash: u64, canonical: &str) -> SeriesHashes {
         let goes_by_key = !self.splits.is_empty() || (self.is_by_key && self.home.is_none());
-        if goes_by_key { SeriesHashes::new(hash, canonical) } else { SeriesHashes::of_hash(hash) }
+        self.shard_of(if goes_by_key { SeriesHashes::new(hash, canonical) } else { SeriesHashes::of_hash(hash) })
     }
 
     /// The shard of a series before all splits.

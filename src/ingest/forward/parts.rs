@@ -5,7 +5,6 @@
 //! *Not here:* the shard of a series (`meta::shard_map`), delivering the parts (`distributor`).
 
 use parking_lot::Mutex;
-use smallvec::SmallVec;
 
 use super::rows::ShardRows;
 use crate::shard::ingester::IngestRequest;
@@ -16,8 +15,6 @@ use metrolith_storage::head::SeriesKey;
 
 /// Maximum number of part lists kept for reuse.
 const MAX_SPARE_LISTS: usize = 32;
-/// This many rows are hashed before their shards are looked up, so that the cache misses in the kept keys of splits overlap.
-const CHUNK_ROWS: usize = 64;
 
 /// Emptied part lists of finished requests, so that dividing does not allocate.
 #[derive(Default)]
@@ -34,21 +31,12 @@ impl PartLists {
     ) -> Vec<ShardRows> {
         let mut parts = self.0.lock().pop().unwrap_or_default();
         parts.resize_with(map.map.shards as usize, ShardRows::default);
-        // Here the labels are read in order. A shard's rows are scattered, so it would wait for each.
-        let mut hashed = rows.map(|index| {
+        for index in rows {
             let row = &batch.series[index as usize];
-            let labels = batch.labels_of(row);
-            (index, map.hashes_of(row.hash, labels), SeriesKey::new(row.hash, labels))
-        });
-        let mut chunk = SmallVec::<_, CHUNK_ROWS>::new();
-        while let Some(first) = hashed.next() {
-            chunk.push(first);
-            chunk.extend(hashed.by_ref().take(CHUNK_ROWS - 1));
-            for (index, hashes, key) in chunk.drain(..) {
-                let part = &mut parts[map.shard_of(hashes).0 as usize];
-                part.rows.push(index);
-                part.keys.push(key);
-            }
+            let part = &mut parts[map.shard_of_labels(row.hash, batch.labels_of(row)).0 as usize];
+            part.rows.push(index);
+            // Here the labels are read in order. A shard's rows are scattered, so it would wait for each.
+            part.keys.push(SeriesKey::new(row.hash, batch.labels_of(row)));
         }
         for index in metadata {
             let hash = series_hash(tenant.as_str(), &batch.metadata[index as usize].metric);
