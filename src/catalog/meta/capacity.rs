@@ -9,8 +9,8 @@ use super::protocol;
 use super::state::State;
 
 const IDENTIFIER: &str = "heads";
-/// A series with about two hours of samples, in heads that are three quarters full. So at the limit, memory pressure
-/// flushes a window about an hour before it is due.
+/// A series with two hours of samples and its share of those that ended, in heads that are three quarters full. So at
+/// the limit, memory pressure flushes a complete window, at most an hour before it is due.
 const BYTES_PER_SERIES: u64 = 1100;
 /// People read the limit.
 const ROUNDING: u64 = 100_000;

@@ -91,13 +91,11 @@ impl FloatEncoder {
         usize::from(self.count)
     }
 
-    #[inline]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Timestamp of the newest sample ever appended, including finished chunks; initially `i64::MIN`.
-    #[inline]
     pub fn last_t(&self) -> i64 {
         self.t
     }
@@ -115,7 +113,6 @@ impl FloatEncoder {
     }
 
     /// Timestamp of the oldest sample, if any.
-    #[inline]
     pub fn first_t(&self) -> Option<i64> {
         self.buf.get(8..HEADER_LEN).and_then(|b| b.first_chunk::<8>()).map(|b| i64::from_le_bytes(*b))
     }
@@ -263,14 +260,6 @@ impl FloatEncoder {
     pub fn finish(&mut self, starts: Option<&StartRuns>) -> Option<Chunk> {
         let chunk = self.snapshot(starts)?;
         *self = Self { t: self.t, ..Self::default() };
-        Some(chunk)
-    }
-
-    /// Like [`FloatEncoder::finish`], but keeps the buffer for the next chunk.
-    pub fn finish_keeping_buffer(&mut self, starts: Option<&StartRuns>) -> Option<Chunk> {
-        let chunk = self.snapshot(starts)?;
-        self.buf.clear();
-        *self = Self { buf: std::mem::take(&mut self.buf), t: self.t, ..Self::default() };
         Some(chunk)
     }
 }

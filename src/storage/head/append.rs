@@ -123,7 +123,7 @@ impl Head {
             if let Some(first_t) = series.floats.first_t() {
                 self.to_repack.entry(id.0).or_insert(first_t);
             }
-            start_chunk(series, MemSeries::seal_for_next_float, &mut self.windows, &mut self.series_bytes, window);
+            start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
         }
         // `extra` holds the rarely used parts of a series: start timestamps, histograms and out-of-order samples.
         if start != 0 || series.extra.is_some() {
@@ -172,7 +172,7 @@ impl Head {
             if !self.windows.admits(window) {
                 return Some(Verdict::TooManyWindows);
             }
-            start_chunk(series, MemSeries::seal, &mut self.windows, &mut self.series_bytes, window);
+            start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
         }
         push_start(series, &mut self.series_bytes, start);
         let before = series.heap_bytes();
@@ -215,15 +215,9 @@ impl Head {
 
 /// Seals the open chunk, opens `window` if necessary, and assigns the series' next chunk to that window.
 #[cold]
-fn start_chunk(
-    series: &mut MemSeries,
-    seal: fn(&mut MemSeries),
-    windows: &mut HeadWindows,
-    bytes: &mut usize,
-    window: i32,
-) {
+fn start_chunk(series: &mut MemSeries, windows: &mut HeadWindows, bytes: &mut usize, window: i32) {
     let before = series.heap_bytes();
-    seal(series);
+    series.seal();
     *bytes = *bytes + series.heap_bytes() - before;
     series.generation = windows.open(window);
     series.window = window;

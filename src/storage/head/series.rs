@@ -6,7 +6,6 @@
 //!
 //! *Not here:* labels as text (`index`), deciding whether to accept a sample (`append`).
 
-use super::append::MAX_OPEN_BYTES;
 use super::ooo::OooBuffer;
 use metrolith_model::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
 use metrolith_model::{SeriesHashes, ShardKey, TimeRange};
@@ -149,22 +148,9 @@ impl MemSeries {
 
     /// Finishes the open in-order chunk, if there is one.
     pub(super) fn seal(&mut self) {
-        self.seal_with(FloatEncoder::finish);
-    }
-
-    /// Like [`MemSeries::seal`], before a float is appended. A series that fills its chunks keeps its buffer: growing
-    /// it again would cost copies, and scatter it over the allocator's pages of every smaller size.
-    pub(super) fn seal_for_next_float(&mut self) {
-        match self.floats.heap_bytes() >= MAX_OPEN_BYTES && !self.is_closed {
-            true => self.seal_with(FloatEncoder::finish_keeping_buffer),
-            false => self.seal(),
-        }
-    }
-
-    fn seal_with(&mut self, finish_floats: fn(&mut FloatEncoder, Option<&StartRuns>) -> Option<Chunk>) {
         self.is_closed = false;
         let starts = self.extra.as_ref().map(|e| &e.starts);
-        let chunk = match finish_floats(&mut self.floats, starts) {
+        let chunk = match self.floats.finish(starts) {
             Some(chunk) => Some(chunk),
             None => self.extra.as_mut().and_then(|e| e.histograms.take()?.finish(Some(&e.starts))),
         };

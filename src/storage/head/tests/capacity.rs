@@ -1,7 +1,6 @@
 //! Tests what a series costs in a head: its bytes, and the work of a flush under the lock.
 
 use super::with_symbols as snapshot_of;
-use crate::head::append::MAX_OPEN_BYTES;
 use crate::head::{Head, HeadOptions, LateSamples, Verdict};
 use metrolith_model::labels::series_hash;
 use metrolith_model::time::WINDOW_MS;
@@ -48,23 +47,10 @@ fn scraped(series: usize, scrapes: i64) -> (Head, Vec<SeriesId>) {
 }
 
 #[test]
-fn a_series_with_a_window_of_samples_takes_about_what_the_default_series_limit_assumes() {
+fn a_series_with_a_window_of_samples_fits_into_what_the_default_series_limit_assumes() {
     let (head, ids) = scraped(2048, WINDOW_MS / SCRAPE_MS + 1);
-    // `meta::capacity` relies on this figure. It counts equal chunks again, and leaves out the allocator's rounding.
-    assert!(head.bytes() / ids.len() <= 870, "{} bytes a series", head.bytes() / ids.len());
-}
-
-#[test]
-fn only_a_series_that_fills_its_chunks_keeps_its_buffer() {
-    let (mut head, ids) = scraped(4, 200);
-    let buffer_bytes = |head: &Head, n: usize| head.series_by_id(ids[n].0).unwrap().floats.heap_bytes();
-    for number in 200..400 {
-        scrape(&mut head, &ids[..1], number);
-        assert!(buffer_bytes(&head, 0) >= MAX_OPEN_BYTES, "scrape {number}");
-    }
-    scrape(&mut head, &ids, WINDOW_MS / SCRAPE_MS);
-    assert!(buffer_bytes(&head, 0) >= MAX_OPEN_BYTES && buffer_bytes(&head, 3) <= 32);
-    head.check_invariants();
+    // Three quarters of 1,100 bytes (`meta::capacity`), of which the series that have ended take a twelfth.
+    assert!(head.bytes() / ids.len() <= 760, "{} bytes a series", head.bytes() / ids.len());
 }
 
 #[test]
