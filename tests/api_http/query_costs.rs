@@ -52,6 +52,56 @@ async fn a_join_reads_only_the_targets_that_can_match() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn postings_make_a_query_large_and_neither_threads_nor_rounds_change_its_answer() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms() - MINUTE);
+    let start = async |more: &[(&str, &str)]| {
+        TestNode::start_with(dir.path(), &[&[("shards", "3"), ("write.timeout", "2m")], more].concat(), &[]).await
+    };
+    let ask = async |node: &TestNode, query: &str, explain: &str| {
+        node.data_as(None, "query", &[("query", query), ("time", &seconds(t)), ("explain", explain)]).await
+    };
+    let divisions = async |node: &TestNode, query: &str| {
+        let explained = ask(node, query, "true").await;
+        Value::from_iter(explained["explain"]["attempts"].as_array().unwrap().iter().map(|it| it["division"].clone()))
+    };
+    let queries = [
+        "sum by (le) (rate(x_bucket[5m]))",
+        "topk(3, x_bucket)",
+        "sort(x_bucket > 14990)",
+        "sum(histogram_quantile(0.9, rate(x_bucket[5m])))",
+        "sum(x_bucket / on (pod) group_left () x_bucket{le='+Inf'})",
+    ];
+    let answers = async |node: &TestNode| {
+        let mut all = Vec::new();
+        for query in queries {
+            all.push(ask(node, query, "false").await["result"].take());
+        }
+        all
+    };
+    let node = start(&[("query.threads", "1")]).await;
+    let bucket = |n: usize| {
+        let (pod, le) = (format!("p{}", n / 3), ["1", "2", "+Inf"][n % 3]);
+        series(&[("__name__", "x_bucket"), ("le", le), ("pod", &pod)], &[(t - MINUTE, 0.0), (t, n as f64)])
+    };
+    assert_eq!(node.write((0..15_000).map(bucket).collect()).await.status, 204);
+    assert_eq!(divisions(&node, queries[0]).await, json!(["undivided"]));
+    let expected = answers(&node).await;
+    assert_eq!(expected[2].as_array().unwrap().len(), 9);
+    node.stop().await;
+
+    // Over a thousand series make a query large, and a piece is a part of a shard.
+    let node =
+        start(&[("query.threads", "4"), ("query.samples_per_node", "200000"), ("query.max_bytes", "6MiB")]).await;
+    assert_eq!(divisions(&node, queries[0]).await, json!(["pieces"]));
+    assert_eq!(divisions(&node, "sum(x_bucket{pod=~'p1.'})").await, json!(["undivided"]));
+    assert_eq!(divisions(&node, queries[3]).await, json!(["rounds"]));
+    assert_eq!(answers(&node).await, expected);
+    node.flush().await;
+    assert_eq!(answers(&node).await, expected);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn short_lived_pods_are_evaluated_in_slices_and_lasting_ones_at_once() {
     let (dir, end) = (tempfile::tempdir().unwrap(), now_ms() / DAY * DAY - DAY);
     let late = [("limits.out_of_order_time_window", "10d"), ("write.timeout", "2m")];

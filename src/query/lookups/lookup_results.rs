@@ -14,8 +14,8 @@ use hashbrown::hash_table::Entry;
 use crate::jobs::budget::{BatchedCharge, QueryBudget};
 use metrolith_model::Labels;
 use metrolith_model::error::Error;
+use metrolith_model::label_ranks::{arrange, label_order};
 use metrolith_model::work_limit;
-use metrolith_storage::block::ranks::{arrange, label_order};
 
 /// Approximate overhead per entry of a set or map.
 const ENTRY_OVERHEAD_BYTES: usize = 32;

@@ -135,7 +135,7 @@ impl<'a> LocalShare<'a> {
             let evaluate = || evaluate(piece, Delivery::WholeOrBatches, threads);
             call_with_rule(rule.clone(), || call_with_account(account, evaluate))
         };
-        let (pieces, fitting) = self.first_pieces(&reads);
+        let (pieces, fitting) = self.first_pieces(&reads, work.engine.helpers().has_free());
         let helpers = work.engine.helpers().borrow(pieces.len().min(fitting).saturating_sub(1));
         run_pieces(pieces, helpers, &on_any_thread, &mut merge)?;
         charge(results)
@@ -143,7 +143,7 @@ impl<'a> LocalShare<'a> {
 
     /// Pieces whose series of the heads probably fit. A node without replicas cannot count them. Also returns how many
     /// fit side by side.
-    fn first_pieces(&self, reads: &[Read<'_>]) -> (VecDeque<Piece<'a>>, usize) {
+    fn first_pieces(&self, reads: &[Read<'_>], has_helper: bool) -> (VecDeque<Piece<'a>>, usize) {
         let series: u64 = reads.iter().map(|read| self.source.head_series(read.request, read.narrowing)).sum();
         let bytes = (self.active.budget.available() / HEADROOM).max(1);
         let shard_bytes = match self.runtime.wait_for(self.source.local()).is_empty() {
@@ -156,12 +156,15 @@ impl<'a> LocalShare<'a> {
                 .iter()
                 .any(|tenant| self.source.querier.has_blocks_from(tenant, read.request.sight.range.start))
         };
-        // Each piece decodes the labels of all matching series of a compacted block.
-        let joined_bytes = if reads.iter().any(reads_blocks) { bytes } else { bytes.min(HEAD_PIECE_BYTES) };
-        let count = shard_bytes.div_ceil(bytes).min(MAX_PARTS);
+        // Each piece tests all matching series of a compacted block, so helpers divide such reads within a piece.
+        let piece_bytes = match reads.iter().any(reads_blocks) {
+            true => bytes,
+            false => HEAD_PIECE_BYTES.max(shard_bytes).min((bytes / (1 + u64::from(has_helper))).max(1)),
+        };
+        let count = shard_bytes.div_ceil(piece_bytes).min(MAX_PARTS);
         let parts = |shards| (0..count).map(move |index| Piece { shards, part: HashPart { index, count } });
-        let pieces = self.shards.chunks((joined_bytes / shard_bytes).max(1) as usize).flat_map(parts);
-        (pieces.collect(), (bytes / joined_bytes.max(shard_bytes)) as usize)
+        let pieces = self.shards.chunks((piece_bytes / shard_bytes).max(1) as usize).flat_map(parts);
+        (pieces.collect(), (bytes / piece_bytes) as usize)
     }
 
     fn subsets(&self, piece: Piece<'_>) -> Subsets {

@@ -7,7 +7,6 @@
 use super::order::{BOUND_LABEL, Key, LEADING, bound_of};
 use metrolith_model::Labels;
 use metrolith_model::label_ranks::{RankedLabels, Rows, sorted_indexes};
-pub use metrolith_model::label_ranks::{arrange, label_order};
 
 /// Returns the indexes of `sets` in block order.
 pub fn block_order(sets: &[&Labels]) -> Vec<u32> {
@@ -75,6 +74,7 @@ mod tests {
 
     use super::*;
     use crate::block::order;
+    use metrolith_model::label_ranks::{arrange, label_order};
 
     fn label_sets() -> impl Strategy<Value = Vec<Labels>> {
         let name = select(vec!["A", "__name__", "a", "ab", "b", "cluster", "instance", "job", "le", "le", "pod", "z"]);

@@ -60,6 +60,10 @@ impl Helpers {
         Arc::new(Self { free: AtomicUsize::new(count), cut: split })
     }
 
+    pub fn has_free(&self) -> bool {
+        self.free.load(Ordering::Relaxed) > 0
+    }
+
     /// Borrows up to `wanted` free helpers without waiting.
     pub fn borrow(&self, wanted: usize) -> HelperPermits<'_> {
         let take = |free: usize| Some(free - free.min(wanted));

@@ -23,10 +23,10 @@ use crate::querier::Querier;
 use crate::remote::wire::HeadQuery;
 use metrolith_catalog::store::catalog::Block;
 use metrolith_model::error::{Error, Kind};
+use metrolith_model::label_ranks::arrange;
 use metrolith_model::labels::series_hash;
 use metrolith_model::time::DAY_MS;
 use metrolith_model::{BlockName, Labels, Matcher, TenantId, TimeRange};
-use metrolith_storage::block::ranks::arrange;
 use metrolith_storage::block::{
     BlockFooters, BlockWriter, OpenBlock, PieceCache, Scratch, SeriesInput, StoredFile, StoredKind, WriterOptions,
     order,
