@@ -98,18 +98,7 @@ pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut B
         Value::Vector(vector) => {
             let mut series = remove_names(vector.series, budget)?;
             if instant {
-                let has_duplicates = if vector.ordered {
-                    has_equal(&series, budget)?
-                } else {
-                    series = sorted_by_labels(series, |s| &s.labels, budget)?;
-                    series.array_windows().any(|[a, b]| a.labels == b.labels)
-                };
-                if has_duplicates {
-                    return Err(Error::same_labels());
-                }
-                budget.hold(0, series.len() * size_of::<InstantSample>())?;
-                let samples = series.into_iter().filter_map(|s| instant_sample(s, grid.start));
-                return Ok(QueryValue::Vector(samples.collect()));
+                return instant_vector(series, vector.ordered, grid.start, budget).map(QueryValue::Vector);
             }
             series = merge_equal(series, budget)?;
             series = sorted_by_labels(series, |s| &s.labels, budget)?;
@@ -128,6 +117,25 @@ pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut B
             Ok(QueryValue::Matrix(matrix))
         }
     }
+}
+
+/// The columns are read and freed before the sort, which would scatter the reads all over memory.
+fn instant_vector(
+    series: Vec<Series>,
+    is_ordered: bool,
+    t: i64,
+    budget: &mut Budget,
+) -> Result<Vec<InstantSample>, Error> {
+    if is_ordered && has_equal(&series, budget)? {
+        return Err(Error::same_labels());
+    }
+    budget.hold(0, series.len() * size_of::<InstantSample>())?;
+    let samples = Vec::from_iter(series.into_iter().filter_map(|s| instant_sample(s, t)));
+    if is_ordered {
+        return Ok(samples);
+    }
+    let samples = sorted_by_labels(samples, |sample| &sample.labels, budget)?;
+    if samples.array_windows().any(|[a, b]| a.labels == b.labels) { Err(Error::same_labels()) } else { Ok(samples) }
 }
 
 /// Merges adjacent series whose labels became equal through name removal.

@@ -83,20 +83,30 @@ impl SelectK<'_> {
             groups.entry_ref(key.as_str()).or_default().push(at);
         }
         let (mut is_kept, mut heaps) = (vec![false; all.len()], [const { BinaryHeap::new() }; STEPS_AT_ONCE]);
+        let sign = if self.op == A::Bottomk { -1.0 } else { 1.0 };
         let firsts = (0..self.steps).step_by(STEPS_AT_ONCE);
         for (group, first) in groups.values().flat_map(|group| firsts.clone().map(move |first| (group, first))) {
             let steps = first..self.steps.min(first + STEPS_AT_ONCE);
             let ks = SmallVec::<usize, STEPS_AT_ONCE>::from_iter(steps.clone().map(|step| self.k(step, all.len())));
+            // Most values are plainly worse than the worst of a full heap.
+            let mut floors = [f64::NEG_INFINITY; STEPS_AT_ONCE];
             for &at in group {
-                for ((step, &k), worst_first) in steps.clone().zip(&ks).zip(&mut heaps) {
-                    let Some(score) = (k > 0).then(|| self.score(&all[at].series.column, step, notes)).flatten() else {
+                let column = &all[at].series.column;
+                for (n, value) in column.values[steps.clone()].iter().enumerate() {
+                    if sign * value < floors[n] || ks[n] == 0 {
                         continue;
-                    };
-                    let entry = (Score(score), &all[at].origin, at);
-                    if worst_first.len() <= k {
+                    }
+                    let Some(score) = self.score(column, first + n, notes) else { continue };
+                    let (entry, worst_first) = ((Score(score), &all[at].origin, at), &mut heaps[n]);
+                    if worst_first.len() <= ks[n] {
                         worst_first.push(entry);
-                    } else if let Some(mut worst) = worst_first.peek_mut().filter(|worst| entry < **worst) {
-                        *worst = entry;
+                    } else if let Some(mut worst) = worst_first.peek_mut() {
+                        if self.op != A::Limitk {
+                            floors[n] = worst.0.0;
+                        }
+                        if entry < *worst {
+                            *worst = entry;
+                        }
                     }
                 }
             }
