@@ -81,7 +81,7 @@ impl OpenBlock {
                 return Ok(());
             }
             if others.is_empty() || !postings.prefers_series(&*self.candidates(&others).await?, mixed_groups, &others) {
-                return self.texts_of_postings(file, &postings, lookup, each).await;
+                return self.texts_of_postings(file, &postings, lookup, admit, each).await;
             }
         }
         self.texts_of_series(file, lookup, admit, each).await
@@ -93,6 +93,7 @@ impl OpenBlock {
         file: &OpenFile,
         postings: &Postings<'_>,
         lookup: TextLookup<'_>,
+        admit: &AllocationCheck<'_>,
         each: &TextVisitor<'_>,
     ) -> Result<()> {
         let (filters, others) = lookup.split_matchers();
@@ -106,6 +107,7 @@ impl OpenBlock {
         // The text of a long list mostly has a witness in a neighbouring row group, so those come first.
         let (mixed, of_one_text): (Vec<_>, Vec<_>) =
             postings.groups_with(&search).into_iter().partition(|(_, only_text)| only_text.is_none());
+        let mut admitted_bytes = FREE_BYTES;
         for batch in mixed.chunks(GROUPS_PER_FETCH).chain(of_one_text.chunks(GROUPS_PER_FETCH)) {
             let mut needed = Vec::new();
             for (group, only_text) in batch {
@@ -118,7 +120,11 @@ impl OpenBlock {
             let groups = postings.read(&needed).await?;
             let mut texts = Vec::from_iter(groups.iter().flat_map(|group| group.texts(&search)));
             texts.retain(|(text, runs)| wants(text) && common(runs, &ids).next().is_some());
-            if !are_all_visible {
+            if !are_all_visible && !texts.is_empty() {
+                // These stay in memory while the times are fetched, even if the cache evicts them.
+                let bytes = size_of_val(&texts[..]) + groups.iter().map(|group| group.heap_bytes()).sum::<usize>();
+                admit(bytes.saturating_sub(admitted_bytes))?;
+                admitted_bytes = admitted_bytes.max(bytes);
                 texts = self.witnessed(file, texts, &ids, lookup.range).await?;
             }
             texts.iter().try_for_each(|(text, _)| each(text))?;

@@ -126,7 +126,7 @@ fn texts(block: &OpenBlock, label: Option<&str>, matchers: &[Matcher], range: Ti
     if let Some((series, postings)) = block.series.as_deref().zip(block.postings.as_deref()) {
         let expected = std::mem::take(&mut *found.lock());
         let postings = Postings::new(postings, series.total_rows()).unwrap();
-        block_on(block.texts_of_postings(series, &postings, lookup, &add)).unwrap();
+        block_on(block.texts_of_postings(series, &postings, lookup, &|_| Ok(()), &add)).unwrap();
         assert_eq!(*found.lock(), expected);
     }
     found.into_inner()
