@@ -155,7 +155,9 @@ impl HeadReader<'_> {
                     && let Some(id) = postings.last_in(&ids, below)
                 {
                     work += SERIES_WORK;
-                    if !head.series_by_id(id).is_some_and(|series| series.is_listed_in(search.range)) {
+                    let is_witness = search.range == TimeRange::all()
+                        || head.series_by_id(id).is_some_and(|series| series.has_chunks_in(search.range));
+                    if !is_witness {
                         ids.remove(id);
                         scan.rejected = Some(id);
                         continue;

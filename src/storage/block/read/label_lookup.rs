@@ -2,9 +2,9 @@
 //!
 //! *Terms:* a *text* is such a name or value. Its *witness* is one matching series that has it and is visible in the range.
 //!
-//! *Flow:* the postings list the texts, and the first matching series of each is nearly always a witness. If few series
-//! match, or the block has no postings, the matching rows are read instead. Their texts are cached with the times of
-//! their series, which answers the same selector for any range.
+//! *Flow:* the postings list the texts, and the first matching series of each is mostly a witness. The matching rows are
+//! read instead if they are few, if the block has no postings, or if the same look-up has had to test many series
+//! before. Their texts are cached with the times of their series, which answers the same selector for any range.
 //!
 //! *Not here:* removing duplicates and sorting (`query::lookups::lookup_results`).
 
@@ -32,6 +32,9 @@ const FREE_BYTES: usize = 1 << 20;
 
 /// The memory of a text in [`LabelTexts`], besides its bytes and spans.
 const TEXT_BYTES: usize = 112;
+
+/// Testing the times of so many series takes about as long as the rest of a look-up.
+const MAX_RETESTED_SERIES: usize = if cfg!(test) { 500 } else { 16 << 10 };
 
 type TextVisitor<'a> = dyn Fn(&str) -> Result<()> + Sync + 'a;
 
@@ -73,7 +76,8 @@ impl OpenBlock {
         if let Some(texts) = file.cache().get::<LabelTexts>(lookup.key(file)).filter(|_| self.tombstones.is_empty()) {
             return texts.pass(lookup, each);
         }
-        if let Some(postings) = &self.postings {
+        let is_worth_caching = self.tombstones.is_empty() && file.cache().get::<TestedMany>(lookup.key(file)).is_some();
+        if let Some(postings) = self.postings.as_ref().filter(|_| !is_worth_caching) {
             let (postings, (filters, others)) = (Postings::new(postings, file.total_rows())?, lookup.split_matchers());
             let groups = postings.groups_with(&TextSearch::new(lookup.label, &filters));
             let mixed_groups = groups.iter().filter(|(_, only_text)| only_text.is_none()).count();
@@ -125,7 +129,7 @@ impl OpenBlock {
                 let bytes = size_of_val(&texts[..]) + groups.iter().map(|group| group.heap_bytes()).sum::<usize>();
                 admit(bytes.saturating_sub(admitted_bytes))?;
                 admitted_bytes = admitted_bytes.max(bytes);
-                texts = self.witnessed(file, texts, &ids, lookup.range).await?;
+                texts = self.witnessed(file, texts, &ids, lookup).await?;
             }
             texts.iter().try_for_each(|(text, _)| each(text))?;
         }
@@ -138,17 +142,20 @@ impl OpenBlock {
         file: &OpenFile,
         mut texts: Vec<(&'t str, &'t [Range<u32>])>,
         ids: &IdRuns,
-        range: TimeRange,
+        lookup: TextLookup<'_>,
     ) -> Result<Vec<(&'t str, &'t [Range<u32>])>> {
         let firsts = texts.iter().filter_map(|(_, runs)| common(runs, ids).next()).map(|run| run.start..run.start + 1);
-        let visible = self.visible(file, &IdRuns::union(firsts.collect()), range).await?;
+        let visible = self.visible(file, &IdRuns::union(firsts.collect()), lookup.range).await?;
         let mut found = Vec::from_iter(texts.extract_if(.., |(_, runs)| common(runs, &visible).next().is_some()));
         if !texts.is_empty() {
             // A text of several row groups needs only one witness.
             let confirmed = HashSet::<&str>::from_iter(found.iter().map(|(text, _)| *text));
             texts.retain(|(text, _)| !confirmed.contains(text));
             let all = IdRuns::union(texts.iter().flat_map(|(_, runs)| common(runs, ids)).collect());
-            let visible = self.visible(file, &all, range).await?;
+            if all.count() > MAX_RETESTED_SERIES {
+                file.cache().insert(lookup.key(file), TestedMany);
+            }
+            let visible = self.visible(file, &all, lookup.range).await?;
             found.extend(texts.into_iter().filter(|(_, runs)| common(runs, &visible).next().is_some()));
         }
         Ok(found)
@@ -204,6 +211,15 @@ impl OpenBlock {
 /// The parts of `runs` that are among `ids`.
 fn common<'a>(runs: &'a [Range<u32>], ids: &'a IdRuns) -> impl Iterator<Item = Range<u32>> + 'a {
     runs.iter().flat_map(|run| ids.within(run.clone()))
+}
+
+/// Marks a look-up that has tested many series, as in a block of many days with short-lived pods.
+struct TestedMany;
+
+impl Piece for TestedMany {
+    fn heap_bytes(&self) -> usize {
+        0
+    }
 }
 
 /// Label names or values, each with the spans of its series.

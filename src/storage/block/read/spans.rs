@@ -29,6 +29,7 @@ impl GroupSpans {
         Ok(Self { min_ts: reader.required("min_ts")?, max_ts: reader.required("max_ts")? })
     }
 
+    #[inline]
     fn span(&self, row: u32) -> TimeRange {
         TimeRange::new(self.min_ts.at(row), self.max_ts.at(row))
     }

@@ -269,11 +269,19 @@ fn a_pattern_is_tested_only_on_the_values_that_it_may_select() {
 }
 
 #[test]
-fn the_values_of_a_part_of_the_time_need_no_labels_of_series() {
+fn values_in_a_part_of_the_time_need_the_labels_of_series_only_for_a_cached_answer() {
     let block = open(&INDEXED);
-    assert_eq!(texts(&block, Some("__name__"), &[], TimeRange::new(2, 3)).len(), 3);
+    assert_eq!(texts(&block, Some("__name__"), &[], TimeRange::new(0, 5)).len(), 3);
     let file = block.series.as_deref().unwrap();
-    assert!([0, 1024].iter().all(|id| file.cache().get::<SeriesGroup>(file.key(*id)).is_none()));
+    let has_labels = || [0, 1024].iter().any(|id| file.cache().get::<SeriesGroup>(file.key(*id)).is_some());
+    assert!(!has_labels());
+
+    // Most pods have no witness, and proving that again would cost more than a cached answer.
+    let pods = || texts(&block, Some("pod"), &[], TimeRange::new(2, 2));
+    let first = pods();
+    assert!(!has_labels());
+    assert_eq!(pods(), first);
+    assert!(has_labels());
 }
 
 #[test]
