@@ -8,7 +8,8 @@
 //!
 //! *Not here:* windows with native histograms (`functions::histogram_range`).
 
-use std::collections::VecDeque;
+use std::hint::select_unpredictable;
+use std::ops::Range;
 
 use super::kahan::{self, Mean};
 use super::quantile::quantile;
@@ -77,54 +78,74 @@ impl Kernel for Edge {
 
 /// `min_over_time`, `max_over_time`, `ts_of_min_over_time` and `ts_of_max_over_time`.
 ///
-/// A monotonic queue holds the candidates for later windows; its front is the current window's extreme.
+/// A window is an older and a newer part. The older has the extreme from each of its samples on, and is built anew
+/// when the window has left it. That is three comparisons a sample, none of which needs a branch.
 #[derive(Clone)]
 pub struct Extreme {
     max: bool,
     time: bool,
-    queue: VecDeque<u32>,
-    next_index: usize,
+    /// The index of the extreme among the last sample of the older part, among its last two, and so on.
+    older: Vec<u32>,
+    newer: Range<usize>,
+    of_newer: Candidate,
 }
+
+/// A value and its index.
+type Candidate = (f64, usize);
+
+/// Any sample supersedes it.
+const NO_CANDIDATE: Candidate = (f64::NAN, 0);
 
 impl Extreme {
     /// `max` selects the maximum rather than the minimum; `time` returns its timestamp rather than its value.
     pub fn new(max: bool, time: bool) -> Self {
-        Self { max, time, queue: VecDeque::new(), next_index: 0 }
+        Self { max, time, older: Vec::new(), newer: 0..0, of_newer: NO_CANDIDATE }
     }
 
-    /// Whether `new` supersedes the earlier `old`. On a tie the first wins, or the last if returning timestamps.
+    /// On a tie the earlier wins, or the later if returning timestamps. Of two NaN, the later wins.
     #[inline(always)]
-    fn supersedes(&self, new: f64, old: f64) -> bool {
+    fn better(&self, earlier: Candidate, later: Candidate) -> Candidate {
+        let (old, new) = (earlier.0, later.0);
         let is_strictly_better = if self.max { new > old } else { new < old };
-        is_strictly_better || (self.time && new == old)
+        select_unpredictable(is_strictly_better | (self.time & (new == old)) | old.is_nan(), later, earlier)
+    }
+
+    fn build_older(&mut self, vs: &[f64], window: Range<usize>) {
+        let mut best = (vs[window.end - 1], window.end - 1);
+        self.older.clear();
+        for at in window.clone().rev() {
+            best = self.better((vs[at], at), best);
+            self.older.push(best.1 as u32);
+        }
+        self.newer = window.end..window.end;
+        self.of_newer = NO_CANDIDATE;
     }
 }
 
 impl Kernel for Extreme {
     fn begin(&mut self, _points: Points<'_>) {
-        self.queue.clear();
-        self.next_index = 0;
+        self.newer = 0..0;
+        self.of_newer = NO_CANDIDATE;
     }
 
     #[inline(always)]
     fn eval(&mut self, points: Points<'_>, lo: usize, hi: usize, _window: Window) -> f64 {
-        for i in self.next_index.max(lo)..hi {
-            let v = points.vs[i];
-            if v.is_nan() {
-                continue;
-            }
-            while self.queue.back().is_some_and(|b| self.supersedes(v, points.vs[*b as usize])) {
-                self.queue.pop_back();
-            }
-            self.queue.push_back(i as u32);
+        if lo >= self.newer.end {
+            self.newer = lo..lo;
+            self.of_newer = NO_CANDIDATE;
+        } else if lo > self.newer.start {
+            self.build_older(points.vs, lo..hi);
         }
-        self.next_index = self.next_index.max(hi);
-        while self.queue.front().is_some_and(|f| (*f as usize) < lo) {
-            self.queue.pop_front();
+        for at in std::mem::replace(&mut self.newer.end, hi)..hi {
+            self.of_newer = self.better(self.of_newer, (points.vs[at], at));
         }
-        // If all samples are NaN, use the last.
-        let at = self.queue.front().map_or(hi - 1, |f| *f as usize);
-        if self.time { points.ts[at] as f64 / 1000.0 } else { points.vs[at] }
+        let mut best = self.of_newer;
+        if lo < self.newer.start {
+            let at = self.older[self.newer.start - 1 - lo] as usize;
+            let of_older = (points.vs[at], at);
+            best = if self.newer.is_empty() { of_older } else { self.better(of_older, best) };
+        }
+        if self.time { points.ts[best.1] as f64 / 1000.0 } else { best.0 }
     }
 }
 

@@ -26,18 +26,19 @@ pub fn quantile(q: f64, values: &mut [f64]) -> f64 {
             higher.select_nth_unstable_by(0, order);
         }
     }
-    of_sorted(q, values)
+    of_ranks(q, values.len(), |rank| values[rank])
 }
 
 /// Like [`nan_first`], with −0 before +0, so that the sign of a quantile does not depend on the order of its input.
 #[inline]
-pub(super) fn order(a: &f64, b: &f64) -> Ordering {
+fn order(a: &f64, b: &f64) -> Ordering {
     b.is_nan().cmp(&a.is_nan()).then(a.total_cmp(b))
 }
 
-/// Like [`quantile`], for values in [`order`].
-pub(super) fn of_sorted(q: f64, values: &[f64]) -> f64 {
-    if values.is_empty() || q.is_nan() {
+/// Like [`quantile`], for `count` values, which `value_at` returns by their rank in [`order`].
+#[inline]
+pub(super) fn of_ranks(q: f64, count: usize, value_at: impl Fn(usize) -> f64) -> f64 {
+    if count == 0 || q.is_nan() {
         return f64::NAN;
     }
     if q < 0.0 {
@@ -46,12 +47,10 @@ pub(super) fn of_sorted(q: f64, values: &[f64]) -> f64 {
     if q > 1.0 {
         return f64::INFINITY;
     }
-    let n = values.len() as f64;
-    let rank = q * (n - 1.0);
-    let lower = rank.floor().max(0.0);
-    let upper = (lower + 1.0).min(n - 1.0);
-    let weight = rank - rank.floor();
-    values[lower as usize] * (1.0 - weight) + values[upper as usize] * weight
+    let rank = q * (count as f64 - 1.0);
+    let lower = rank as usize;
+    let weight = rank - lower as f64;
+    value_at(lower) * (1.0 - weight) + value_at((lower + 1).min(count - 1)) * weight
 }
 
 /// A bucket of a classic histogram.

@@ -5,7 +5,6 @@
 //!
 //! *Not here:* windows with native histograms (`histogram_range`).
 
-use std::cmp::Ordering;
 use std::ops::Range;
 
 use super::window::{Kernel, Points, Window};
@@ -146,7 +145,8 @@ pub(crate) struct Quantile {
     /// The quantile argument at each step.
     q: Vec<f64>,
     previous: Range<usize>,
-    sorted: Vec<f64>,
+    /// The [`sort_key`]s of the window.
+    sorted: Vec<i64>,
 }
 
 impl Quantile {
@@ -154,16 +154,41 @@ impl Quantile {
         Self { q, previous: 0..0, sorted: Vec::new() }
     }
 
-    /// The index of the first sorted value that is not below `v`.
+    /// The index of the first key that is not below `key`.
     #[inline(always)]
-    fn position(&self, v: f64) -> usize {
-        // The plain comparison is several times as fast, and only NaN and the two zeros need the full order.
-        if v.is_nan() || v == 0.0 {
-            self.sorted.partition_point(|other| quantile::order(other, &v) == Ordering::Less)
-        } else {
-            self.sorted.partition_point(|other| (*other < v) | other.is_nan())
-        }
+    fn position(&self, key: i64) -> usize {
+        self.sorted.partition_point(|other| *other < key)
     }
+
+    /// Moves only the keys between the two.
+    #[inline(always)]
+    fn replace(&mut self, old: i64, new: i64) {
+        let (from, mut to) = (self.position(old), self.position(new));
+        if to > from {
+            self.sorted.copy_within(from + 1..to, from);
+            to -= 1;
+        } else {
+            self.sorted.copy_within(to..from, to + 1);
+        }
+        self.sorted[to] = new;
+    }
+}
+
+/// An integer that sorts as quantiles do: NaN first, and −0 before +0.
+#[inline(always)]
+fn sort_key(v: f64) -> i64 {
+    if v.is_nan() { i64::MIN } else { flip_negative(v.to_bits() as i64) }
+}
+
+#[inline(always)]
+fn value_of(key: i64) -> f64 {
+    if key == i64::MIN { f64::NAN } else { f64::from_bits(flip_negative(key) as u64) }
+}
+
+/// Reverses the order of negative numbers. It is its own inverse.
+#[inline(always)]
+fn flip_negative(bits: i64) -> i64 {
+    bits ^ ((bits >> 63) as u64 >> 1) as i64
 }
 
 impl Kernel for Quantile {
@@ -174,20 +199,25 @@ impl Kernel for Quantile {
     fn eval(&mut self, points: Points<'_>, lo: usize, hi: usize, window: Window) -> f64 {
         match difference(&std::mem::replace(&mut self.previous, lo..hi), &(lo..hi)) {
             Some([leaving, entering]) if leaving.len() + entering.len() <= MAX_MOVED_SAMPLES => {
-                for v in &points.vs[leaving] {
-                    self.sorted.remove(self.position(*v));
-                }
-                for v in &points.vs[entering] {
-                    self.sorted.insert(self.position(*v), *v);
+                let [mut leaving, mut entering] =
+                    [leaving, entering].map(|rows| points.vs[rows].iter().map(|v| sort_key(*v)));
+                loop {
+                    match (leaving.next(), entering.next()) {
+                        (Some(old), Some(new)) if old == new => {}
+                        (Some(old), Some(new)) => self.replace(old, new),
+                        (Some(old), None) => _ = self.sorted.remove(self.position(old)),
+                        (None, Some(new)) => self.sorted.insert(self.position(new), new),
+                        (None, None) => break,
+                    }
                 }
             }
             _ => {
                 self.sorted.clear();
-                self.sorted.extend_from_slice(&points.vs[lo..hi]);
-                self.sorted.sort_unstable_by(quantile::order);
+                self.sorted.extend(points.vs[lo..hi].iter().map(|v| sort_key(*v)));
+                self.sorted.sort_unstable();
             }
         }
-        quantile::of_sorted(self.q[window.step], &self.sorted)
+        quantile::of_ranks(self.q[window.step], self.sorted.len(), |rank| value_of(self.sorted[rank]))
     }
 }
 
@@ -230,6 +260,22 @@ mod tests {
         }
     }
 
+    /// The maximum or the minimum, or its time, as Prometheus finds it.
+    struct Scan {
+        max: bool,
+        time: bool,
+    }
+
+    impl Kernel for Scan {
+        fn eval(&mut self, Points { ts, vs, .. }: Points<'_>, lo: usize, hi: usize, _window: Window) -> f64 {
+            let wins = |new: f64, old: f64| {
+                old.is_nan() || (self.time && new == old) || if self.max { new > old } else { new < old }
+            };
+            let best = (lo + 1..hi).fold(lo, |best, at| if wins(vs[at], vs[best]) { at } else { best });
+            if self.time { ts[best] as f64 / 1000.0 } else { vs[best] }
+        }
+    }
+
     fn case() -> impl Strategy<Value = Case> {
         let special = prop::sample::select(&[f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -0.0, 0.0][..]);
         let samples = |value: BoxedStrategy<f64>| prop::collection::vec((0..900i64, value), 0..200);
@@ -258,6 +304,9 @@ mod tests {
             case.check(Deriv, regression::Deriv, 1e-11);
             let predict = regression::PredictLinear { ahead: vec![60.0; MAX_STEPS] };
             case.check(PredictLinear(predict.clone()), predict, 1e-9);
+            for (max, time) in [(true, true), (true, false), (false, true), (false, false)] {
+                case.check(over_time::Extreme::new(max, time), Scan { max, time }, 0.0);
+            }
             let q = vec![q; MAX_STEPS];
             case.check(Quantile::new(q.clone()), over_time::Quantile { q, scratch: Vec::new() }, 0.0);
         }
