@@ -22,6 +22,7 @@ sender_cost         CPU time of rules over ten senders and over 10,000: SENDERS,
 alertmanager_peers  CPU time and memory of 100,000 alerts and 10,000 silences, beside upstream's Alertmanager: PARTS, ALERTS, SILENCES
 scrape_peers        CPU time and memory of scraping, beside both servers; OTLP compared with remote write: PARTS, SERIES
 other_ways_in       CPU time of text, InfluxDB and JSON lines, Remote Write 2.0, OTLP and new series, beside both servers: SERIES, QUERIES
+other_ways_out      CPU time of remote read, export and the web UI's requests, beside both servers: SERIES, QUERIES
 pipeline_cost       CPU time of relabelling and of sending, beside vmagent: SCALE, INTERVALS
 archive_cost        CPU time and bucket requests of the archive, beside those of the writes: MINUTES
 storage_cost        bytes per sample of real scrapes over four weeks, compared with VictoriaMetrics: DAYS

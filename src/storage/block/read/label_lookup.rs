@@ -6,6 +6,8 @@
 //! read instead if they are few, if the block has no postings, or if the same look-up has had to test many series
 //! before. Their texts are cached with the times of their series, which answers the same selector for any range.
 //!
+//! *Invariants:* postings and rows give the same texts. Nothing that depends on a delete or on a cancelled pattern is cached.
+//!
 //! *Not here:* removing duplicates and sorting (`query::lookups::lookup_results`).
 
 use std::ops::Range;
