@@ -5,6 +5,7 @@
 //! *Flow:* the postings list the texts, and the first matching series of each is mostly a witness. The matching rows are
 //! read instead if they are few, if the block has no postings, or if the same look-up has had to test many series
 //! before. Their texts are cached with the times of their series, which answers the same selector for any range.
+//! A short answer from the postings is cached too, if it is repeated and its range covers the block.
 //!
 //! *Invariants:* postings and rows give the same texts. Nothing that depends on a delete or on a cancelled pattern is cached.
 //!
@@ -14,6 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
+use parking_lot::Mutex;
 
 use super::fetch::OpenFile;
 use super::id_runs::IdRuns;
@@ -78,6 +80,10 @@ impl OpenBlock {
         if let Some(texts) = file.cache().get::<LabelTexts>(lookup.key(file)).filter(|_| self.tombstones.is_empty()) {
             return texts.pass(lookup, each);
         }
+        let covers_block = self.tombstones.is_empty() && file.lies_in(lookup.range);
+        if let Some(texts) = covers_block.then(|| file.cache().get::<AllTexts>(lookup.key(file))).flatten() {
+            return texts.0.pass(lookup, each);
+        }
         let is_worth_caching = self.tombstones.is_empty() && file.cache().get::<TestedMany>(lookup.key(file)).is_some();
         if let Some(postings) = self.postings.as_ref().filter(|_| !is_worth_caching) {
             let (postings, (filters, others)) = (Postings::new(postings, file.total_rows())?, lookup.split_matchers());
@@ -87,10 +93,40 @@ impl OpenBlock {
                 return Ok(());
             }
             if others.is_empty() || !postings.prefers_series(&*self.candidates(&others).await?, mixed_groups, &others) {
-                return self.texts_of_postings(file, &postings, lookup, admit, each).await;
+                return match covers_block && file.cache().count_miss(lookup.key(file)) == 1 {
+                    true => self.cache_texts_of_postings(file, &postings, lookup, admit, each).await,
+                    false => self.texts_of_postings(file, &postings, lookup, admit, each).await,
+                };
             }
         }
         self.texts_of_series(file, lookup, admit, each).await
+    }
+
+    /// Also finds the texts that the caller knows, because the next one may not.
+    #[metrolith_macros::boxed]
+    pub(super) async fn cache_texts_of_postings(
+        &self,
+        file: &OpenFile,
+        postings: &Postings<'_>,
+        lookup: TextLookup<'_>,
+        admit: &AllocationCheck<'_>,
+        each: &TextVisitor<'_>,
+    ) -> Result<()> {
+        let texts = Mutex::new(LabelTexts::default());
+        let is_known = |text: &str| texts.lock().spans.contains_key(text);
+        let add = |text: &str| {
+            let mut texts = texts.lock();
+            if texts.bytes <= FREE_BYTES {
+                texts.add(text, TimeRange::all());
+            }
+            if (lookup.is_known)(text) { Ok(()) } else { each(text) }
+        };
+        self.texts_of_postings(file, postings, TextLookup { is_known: &is_known, ..lookup }, admit, &add).await?;
+        let texts = texts.into_inner();
+        if texts.bytes <= FREE_BYTES && !lookup.matchers.iter().any(Matcher::is_cancelled) {
+            file.cache().insert(lookup.key(file), AllTexts(texts));
+        }
+        Ok(())
     }
 
     #[metrolith_macros::boxed]
@@ -221,6 +257,15 @@ struct TestedMany;
 impl Piece for TestedMany {
     fn heap_bytes(&self) -> usize {
         0
+    }
+}
+
+/// The answer for any range that covers the block.
+struct AllTexts(LabelTexts);
+
+impl Piece for AllTexts {
+    fn heap_bytes(&self) -> usize {
+        self.0.bytes
     }
 }
 

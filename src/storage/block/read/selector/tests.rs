@@ -128,6 +128,13 @@ fn texts(block: &OpenBlock, label: Option<&str>, matchers: &[Matcher], range: Ti
         let postings = Postings::new(postings, series.total_rows()).unwrap();
         block_on(block.texts_of_postings(series, &postings, lookup, &|_| Ok(()), &add)).unwrap();
         assert_eq!(*found.lock(), expected);
+        if block.tombstones.is_empty() && series.lies_in(range) {
+            // This caller knows all texts, and the next one none.
+            block_on(block.cache_texts_of_postings(series, &postings, lookup, &|_| Ok(()), &add)).unwrap();
+            found.lock().clear();
+            block_on(block.label_texts(lookup, &|_| Ok(()), &add)).unwrap();
+            assert_eq!(*found.lock(), expected);
+        }
     }
     found.into_inner()
 }
