@@ -15,7 +15,6 @@
 //! *Not here:* local and remote heads (`heads`), assembling series (`gather`, `merge`,
 //! `query::cache::label_cache`).
 
-use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -36,7 +35,7 @@ use metrolith_promql::batches::Delivery;
 use metrolith_promql::exec::divided::PartFilter;
 use metrolith_promql::source::{SelectRequest, SeriesSet};
 use metrolith_raft::GroupId;
-use metrolith_storage::head::{Extract, HeadPartKind, HeadReader, HeadSeries};
+use metrolith_storage::head::{Extract, HeadPartKind, HeadReader, HeadSeries, LabelTest};
 
 /// The order in which a selection returns its series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +56,19 @@ pub(crate) struct SelectOptions<'a> {
     pub labels: Option<&'a [&'a str]>,
     /// Other series may be left out.
     pub part: Option<&'a PartFilter>,
+}
+
+/// Lets heads apply a filter of the engine, which they do not know.
+struct InPart<'a>(&'a PartFilter);
+
+impl LabelTest for InPart<'_> {
+    fn reads(&self, name: &str) -> bool {
+        self.0.reads(name)
+    }
+
+    fn accepts(&self, pairs: &mut dyn Iterator<Item = (&str, &str)>, buffer: &mut String) -> bool {
+        self.0.may_have(pairs, buffer)
+    }
 }
 
 /// The series selected from one head, unless they exceeded the query's budget.
@@ -172,6 +184,7 @@ impl Querier {
         let mut labels = labels.filter(|_| !self.has_blocks_from(query.tenant, selection.range.start));
         let subset = local.subset.as_ref().filter(|subset| !subset.has_all());
         let is_wanted = |series| subset.is_none_or(|subset| subset.has_series(series));
+        let in_part = options.part.map(InPart);
         let max_series = if let Delivery::UpTo { head_series, .. } = options.delivery { head_series } else { u64::MAX };
         loop {
             let (mut charges, mut charged_bytes, mut position) = (BatchedCharge::new(budget), 0, 0);
@@ -194,14 +207,10 @@ impl Querier {
                     let bytes = (series.bytes() + SERIES_BYTES) as u64;
                     charges.charge(bytes).map(|()| charged_bytes += bytes)
                 };
-                let signature = RefCell::new(String::new());
-                let in_part = |pairs: &mut dyn Iterator<Item = (&str, &str)>| {
-                    options.part.is_none_or(|part| part.may_have(pairs, &mut signature.borrow_mut()))
-                };
-                let has_wanted_labels = options.part.map(|_| &in_part as _);
+                let label_test = in_part.as_ref().map(|test| test as _);
                 HeadSelection::read(
                     head,
-                    (&matches, Extract { selection, is_wanted: &is_wanted, has_wanted_labels, labels }),
+                    (&matches, Extract { selection, is_wanted: &is_wanted, label_test, labels }),
                     known_labels,
                     admit,
                 )

@@ -15,6 +15,7 @@ use smallvec::SmallVec;
 
 use super::core::{Head, HeadTenant};
 use super::exemplars::{ExemplarEntry, SeriesExemplars};
+use super::label_test::{LabelTest, Verdicts};
 use super::matching::{HeadMatches, infallible};
 use super::reader::{HeadReader, SERIES_WORK};
 use super::selected::HeadSeries;
@@ -23,22 +24,19 @@ use metrolith_model::{
     Columns, Exemplar, Labels, MatchOp, Matcher, SampleSelection, SeriesHashes, TenantId, TimeRange,
 };
 
-type PairTest<'a> = dyn Fn(&mut dyn Iterator<Item = (&str, &str)>) -> bool + 'a;
-
 /// What to copy of the matching series.
 #[derive(Clone, Copy)]
 pub struct Extract<'a> {
     pub selection: SampleSelection,
     pub is_wanted: &'a dyn Fn(SeriesHashes) -> bool,
-    /// If set, a test of each series' label pairs.
-    pub has_wanted_labels: Option<&'a PairTest<'a>>,
+    pub label_test: Option<&'a dyn LabelTest>,
     /// The names of the labels, unless all are needed.
     pub labels: Option<&'a [&'a str]>,
 }
 
 impl Extract<'_> {
     pub fn all(selection: SampleSelection) -> Self {
-        Self { selection, is_wanted: &|_| true, has_wanted_labels: None, labels: None }
+        Self { selection, is_wanted: &|_| true, label_test: None, labels: None }
     }
 }
 
@@ -107,13 +105,15 @@ impl HeadReader<'_> {
     pub fn select_series<E>(
         &mut self,
         HeadMatches { ids, .. }: &HeadMatches,
-        Extract { selection, is_wanted, has_wanted_labels, labels }: Extract<'_>,
+        Extract { selection, is_wanted, label_test, labels }: Extract<'_>,
         mut known_labels: impl FnMut(u32) -> Option<Labels>,
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
         let (mut out, mut scratch, mut projection) = (Vec::new(), Columns::default(), labels.map(Projection::new));
+        let mut verdicts = label_test.map(Verdicts::new);
         self.for_each_series_in(ids, selection, |head, _, series| {
-            if !is_wanted(series.hashes()) || has_wanted_labels.is_some_and(|test| !test(&mut head.pairs_of(series))) {
+            if !is_wanted(series.hashes()) || verdicts.as_mut().is_some_and(|verdicts| !verdicts.accepts(head, series))
+            {
                 return Ok(());
             }
             let cursor = series.cursor(selection, &mut scratch);

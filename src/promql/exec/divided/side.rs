@@ -51,10 +51,15 @@ pub struct PartFilter {
 }
 
 impl PartFilter {
+    /// Whether this label helps to decide the part.
+    pub fn reads(&self, name: &str) -> bool {
+        self.keys.keeps(name)
+    }
+
     /// Whether a stored series with these labels may be in the part. `signature` is a buffer.
     pub fn may_have(&self, pairs: &mut dyn Iterator<Item = (&str, &str)>, signature: &mut String) -> bool {
         signature.clear();
-        for (name, value) in pairs.filter(|(name, _)| self.keys.keeps(name)) {
+        for (name, value) in pairs.filter(|(name, _)| self.reads(name)) {
             // The chain may remove this label.
             if is_reserved(name) {
                 return true;
