@@ -81,7 +81,8 @@ fn a_small_cache_keeps_a_part_and_later_follows_other_series() {
     assert_eq!(round(0..FLEET), FLEET);
     assert!((LIMIT * 9 / 10..=LIMIT).contains(&cache.maintain(LIMIT, Duration::ZERO)));
     assert!((FLEET / 3..FLEET / 2).contains(&round(0..FLEET)));
-    assert_eq!((0..20).map(|_| round(FLEET..FLEET + 1000)).last(), Some(0));
+    let of_new_fleet = [0; 20].map(|_| round(FLEET..FLEET + 1000));
+    assert_eq!(of_new_fleet.last(), Some(&0));
 }
 
 #[test]

@@ -136,9 +136,8 @@ impl Kernel for Extreme {
         } else if lo > self.newer.start {
             self.build_older(points.vs, lo..hi);
         }
-        for at in std::mem::replace(&mut self.newer.end, hi)..hi {
-            self.of_newer = self.better(self.of_newer, (points.vs[at], at));
-        }
+        let entering = std::mem::replace(&mut self.newer.end, hi)..hi;
+        self.of_newer = entering.fold(self.of_newer, |best, at| self.better(best, (points.vs[at], at)));
         let mut best = self.of_newer;
         if lo < self.newer.start {
             let at = self.older[self.newer.start - 1 - lo] as usize;
