@@ -87,7 +87,7 @@ async fn look_ups_respect_the_query_memory_limit() {
     assert_eq!(reply.status, 204, "{}", reply.body);
     for (path, parameters) in [
         ("series", &[("match[]", "wide")][..]),
-        ("series", &[("match[]", "wide"), ("limit", "1")]),
+        ("series", &[("match[]", "wide"), ("limit", "3000")]),
         ("label/id/values", &[]),
         ("status/tsdb", &[]),
     ] {
@@ -95,7 +95,9 @@ async fn look_ups_respect_the_query_memory_limit() {
         assert_eq!((reply.status, reply.json()["errorType"].as_str()), (422, Some("execution")), "{path}");
         assert!(reply.body.contains("query.max_bytes is 1048576"), "{}", reply.body);
     }
-    // The failed look-ups have released their memory.
+    // The failed look-ups have released their memory, and one with a limit holds only its answer.
+    let first = node.api_get("series", &[("match[]", "wide"), ("limit", "1")]).await;
+    assert_eq!(first.json()["data"], serde_json::json!([{"__name__": "wide", "id": format!("{long}0")}]));
     assert_eq!(get_data(&node, "labels").await, serde_json::json!(["__name__", "id"]));
     assert_eq!(node.api_get("series", &[("match[]", &format!("wide{{id=\"{long}7\"}}"))]).await.status, 200);
     node.stop().await;
