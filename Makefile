@@ -10,7 +10,7 @@ help:
 	@$(call group,Build,tools quick book dist package)
 	@$(call group,Test for longer,test-long simulate life chaos twin upgrade fuzz)
 	@$(call group,Measure,bench peers)
-	@echo 'Other targets and further settings: docs/testing.md#make-targets'
+	@echo 'Other targets and further settings: docs/internals/testing.md#make-targets'
 
 SHELL := bash
 # Put before a command, it prints the elapsed, user and system time of the stage.

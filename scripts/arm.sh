@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests of the data model, chunks, blocks and PromQL for arm64, under qemu-user. Arguments go to the tests.
-# See docs/testing.md#platforms for what it needs.
+# See docs/internals/testing.md#platforms for what it needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target=aarch64-unknown-linux-gnu

@@ -54,7 +54,7 @@ jobs:
       - name: Run Prometheus' PromQL scripts
         if: env.DATA_URL == ''
         run: |
-          echo "::notice::The tests that need recorded data were skipped: see docs/testing.md"
+          echo "::notice::The tests that need recorded data were skipped: see docs/internals/testing.md"
           git clone --quiet --depth 1 --branch v3.14.0 https://github.com/prometheus/prometheus /opt/prometheus
           mkdir /opt/shared && ln -s /opt/prometheus/promql/promqltest /opt/shared/promql
           METROLITH_SHARED=/opt/shared CARGO_INCREMENTAL=0 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc.py cargo test --locked --test promql

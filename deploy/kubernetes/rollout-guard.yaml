@@ -142,7 +142,7 @@ spec:
       messageExpression: >-
         params.metadata.name + ' is still a node of the cluster, so fewer replicas could cost the majority. ' +
         'For each pod that goes, run `metrolith cluster drain POD --wait` and `metrolith cluster remove POD`, ' +
-        'and wait until it is not ready (deploy/README.md#remove-nodes)'
+        'and wait until it is not ready (docs/guides/kubernetes.md#remove-nodes)'
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -54,9 +54,9 @@ def refusal(action: Callable[[], object]) -> str:
 
 
 def manual(heading: str) -> str:
-    """The first block of commands below a heading of deploy/README.md."""
-    section = (DEPLOY / "README.md").read_text().split(f"### {heading}\n")[1]
-    return section.split("```bash\n")[1].split("```")[0]
+    """The first block of commands below a heading of the guide to Kubernetes."""
+    section = (DEPLOY.parent / "docs/guides/kubernetes.md").read_text().split(f"### {heading}\n")[1]
+    return section.split("```sh\n")[1].split("```")[0]
 
 
 class Site:

@@ -4,7 +4,8 @@
 //! - `METROLITH_SEEDS=N` runs N seeds, starting at `METROLITH_FIRST_SEED`, and the seeds that once failed.
 //!   `make verify` sets it.
 //! - `METROLITH_SIM_SECONDS` sets the length of the fault phase.
-//! - `METROLITH_SIM_CONDITIONS` overrides the round trips, bandwidth and fsync time of the seeds (`docs/testing.md`).
+//! - `METROLITH_SIM_CONDITIONS` overrides the round trips, bandwidth and fsync time of the seeds
+//!   (`docs/internals/testing.md`).
 //!
 //! `cargo test` runs three seeds. The other tests are slow without optimisation, so `make verify` and CI run them.
 

@@ -42,9 +42,9 @@ fn every_crate_has_its_level_in_each_profile() {
 
 #[test]
 fn the_architecture_draws_every_crate() {
-    let page = read("docs/architecture.md");
+    let page = read("docs/internals/architecture.md");
     let picture = page.split("```").nth(1).unwrap();
     for name in product() {
-        assert!(picture.split_whitespace().any(|word| word == name), "add {name} to docs/architecture.md");
+        assert!(picture.split_whitespace().any(|word| word == name), "add {name} to docs/internals/architecture.md");
     }
 }

@@ -5,10 +5,10 @@ image:
   pullPolicy: ""
 imagePullSecrets: []
 
-# Number of nodes. A lower one is refused until the nodes that go are removed (deploy/README.md#remove-nodes).
+# Number of nodes. A lower one is refused until the nodes that go are removed (docs/guides/kubernetes.md#remove-nodes).
 replicas: 3
 
-# How the pods restart after a change (deploy/README.md#rollouts).
+# How the pods restart after a change (docs/guides/kubernetes.md#rollouts).
 rollout:
   # Creates admission policies that make a rollout wait while a pod is down, and refuse to scale a node away. That takes
   # rights on the whole cluster.
@@ -46,7 +46,7 @@ config:
 # chart creates one, unless `tlsSecret` is set.
 clusterSecret: ""
 
-# Has cert-manager issue and renew a certificate for TLS between nodes (deploy/README.md#certificates).
+# Has cert-manager issue and renew a certificate for TLS between nodes (docs/guides/kubernetes.md#certificates).
 certificate:
   enabled: false
   # Such as {kind: ClusterIssuer, name: internal}. It must supply ca.crt, and whoever gets a certificate for
@@ -100,7 +100,7 @@ web:
   gatewayAuthenticates: false
 
 storage:
-  # Of each node's volume. A change is refused with the steps (deploy/README.md#enlarge-the-volumes).
+  # Of each node's volume. A change is refused with the steps (docs/guides/kubernetes.md#enlarge-the-volumes).
   size: 50Gi
   # Empty selects the default storage class.
   className: ""

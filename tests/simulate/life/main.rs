@@ -5,7 +5,7 @@
 //! operation and the seed of its choices. With `!`, a *mishap* strikes during it: a crash, or an outage of the bucket.
 //!
 //! *Flow:* each life runs in a process of its own, and ends at its first fault. The script is then shrunk.
-//! `docs/testing.md` has the variables.
+//! `docs/internals/testing.md` has the variables.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code, helpers included")]
 // For the settings in `json!`.

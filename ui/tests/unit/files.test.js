@@ -39,6 +39,8 @@ const sources = list('').filter((file) => /\.(js|css)$/.test(file) && !file.star
 const served = list('').filter((file) => /\.(js|css|svg|txt|html)$/.test(file) && !/^(tests|tools)\//.test(file));
 const preloaded = [...read('index.html').matchAll(/__HASH__\/([^"]+)/g)].map(([, file]) => file);
 
+// A visit loads only its screen's files, once per release, so the bound per visit is the one that users feel. If a
+// screen outgrows it, strip comments and types in the build first. Joined modules would make a visit load every screen.
 test('the page stays within its size budgets', (context) => {
   const compressed = (/** @type {string[]} */ files) =>
     files.reduce((sum, file) => sum + gzipSync(read(file), { level: 9 }).length, 0);
@@ -78,7 +80,9 @@ test('the modules that a screen imports later load in one round trip', () => {
   }
 });
 
-test('the first paint needs as many scripts as decision 14 says', () => {
+// Over HTTP/1.1 a browser fetches six files at a time, so each further six scripts cost a round trip, once per release.
+// A bundle would save those, but every change of a page would then need Node.js and a build, and would conflict in it.
+test('the first paint needs only the expected number of scripts', () => {
   const scripts = (/** @type {string[]} */ files) => files.filter((file) => file.endsWith('.js')).length;
   const counts = Object.fromEntries(SCREENS.map(({ name, files }) => [name, scripts(files)]));
   assert.deepEqual({ frame: scripts(preloaded), ...counts }, {

@@ -57,7 +57,7 @@ so that a rollout can turn that on and off.
 {{- define "metrolith.refuseOpen" -}}
 {{- $root := first . -}}
 {{- if not (or $root.Values.web.gatewayAuthenticates (include "metrolith.hasLogins" $root)) -}}
-{{- fail (printf "%s would let anybody who reaches it read and write all tenants. Set web.secret to a Secret whose web.yml has logins (deploy/README.md#logins), or web.gatewayAuthenticates=true if a gateway in front authenticates every request" (last .)) -}}
+{{- fail (printf "%s would let anybody who reaches it read and write all tenants. Set web.secret to a Secret whose web.yml has logins (docs/guides/kubernetes.md#authentication), or web.gatewayAuthenticates=true if a gateway in front authenticates every request" (last .)) -}}
 {{- end -}}
 {{- end }}
 

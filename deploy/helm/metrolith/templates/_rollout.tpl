@@ -76,6 +76,6 @@ the guard, because Helm changes the StatefulSet first.
 {{- if lt (int .Values.replicas) 3 -}}
 {{- $steps = print $steps "\nFewer than three nodes keep one copy of each shard, so each drain also needs --fewer-copies." -}}
 {{- end -}}
-{{- fail (printf "replicas=%d would stop nodes of the cluster, which could cost the majority. Nothing has changed. Remove them first, which needs config.enable_admin_api (deploy/README.md#remove-nodes):%s\nThen upgrade again." (int .Values.replicas) $steps) -}}
+{{- fail (printf "replicas=%d would stop nodes of the cluster, which could cost the majority. Nothing has changed. Remove them first, which needs config.enable_admin_api (docs/guides/kubernetes.md#remove-nodes):%s\nThen upgrade again." (int .Values.replicas) $steps) -}}
 {{- end -}}
 {{- end }}

@@ -17,7 +17,7 @@
 {{- $name := include "metrolith.name" . -}}
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
 {{- range dig "spec" "volumeClaimTemplates" list $installed -}}
-{{- $manual := "(deploy/README.md#enlarge-the-volumes)" -}}
+{{- $manual := "(docs/guides/kubernetes.md#enlarge-the-volumes)" -}}
 {{- $class := .spec.storageClassName | default "" -}}
 {{- /* An admission webhook may have filled in a class that the values leave open. */ -}}
 {{- if ne $class ($.Values.storage.className | default $class) -}}

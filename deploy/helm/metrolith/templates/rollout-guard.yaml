@@ -157,7 +157,7 @@ spec:
       messageExpression: >-
         params.metadata.name + ' is still a node of the cluster, so fewer replicas could cost the majority. ' +
         'For each pod that goes, run `metrolith cluster drain POD --wait` and `metrolith cluster remove POD`, ' +
-        'and wait until it is not ready (deploy/README.md#remove-nodes)'
+        'and wait until it is not ready (docs/guides/kubernetes.md#remove-nodes)'
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -211,7 +211,7 @@ spec:
         'storage.size is ' + variables.wanted + ', but Kubernetes cannot change the ' + string(variables.installed) +
         ' of a StatefulSet. Enlarge each volume claim, run `kubectl -n ' + object.metadata.namespace +
         ' delete statefulset ' + params.metadata.name + ' --cascade=orphan`, which stops no pod, and apply again ' +
-        '(deploy/README.md#enlarge-the-volumes)'
+        '(docs/guides/kubernetes.md#enlarge-the-volumes)'
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
