@@ -23,7 +23,7 @@
 //! # }
 //! ```
 //!
-//! `docs/architecture.md` has a picture of the crates, and walks a sample, a query and a rule through them.
+//! `docs/internals/architecture.md` has a picture of the crates, and walks a sample, a query and a rule through them.
 
 pub mod node;
 

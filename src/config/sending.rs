@@ -29,9 +29,9 @@ const V2: &str = "io.prometheus.write.v2.Request";
 section! {
     /// The samples that wait for the destinations of `remote_write`.
     pub struct Sending {
-        /// How long samples wait for a destination before they are given up. A large backlog waits in the bucket.
+        /// How long samples wait for a destination before they are dropped. A large backlog waits in the bucket.
         max_backlog: Duration = Duration::from_secs(6 * 3600), within Duration::from_secs(10), Duration::from_secs(48 * 3600);
-        /// Memory for waiting samples on one node. It fills only while the bucket is away too, and they are then given up.
+        /// Memory for waiting samples on one node. It fills only while the bucket is down too; they are then dropped.
         max_memory_bytes: ByteSize = ByteSize::mib(512), within ByteSize::kib(64), ByteSize::gib(3);
     }
 }

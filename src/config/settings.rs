@@ -42,7 +42,7 @@ const fn hours(n: u64) -> Duration {
 section! {
     /// The complete configuration of a node.
     pub struct Config {
-        /// Directory for this node's local state: the Raft log, snapshots and the block cache. With an empty directory
+        /// Directory for this node's local state: the WAL, snapshots and the block cache. With an empty directory
         /// and no `join`, the node bootstraps a single-node cluster; with existing state, it resumes.
         data_dir: PathBuf = PathBuf::from("./data");
         /// Listen address of the HTTP server for writes, queries and metrics.
@@ -55,7 +55,7 @@ section! {
         tenant_header: String = String::new();
         /// URL at which browsers reach this node when a proxy rewrites the host, for example
         /// `https://metrics.example.com/`. Alerts link to it, or, if it is empty, to the node that evaluated their
-        /// rule. Its path serves all routes too. A node on loopback without logins needs it to serve browsers under
+        /// rule. Its path serves all routes too. A node on loopback without authentication needs it for browsers under
         /// a host name. A path alone, such as `/prom/`, is taken below this node's address.
         external_url: String = String::new();
         /// Regular expression for the origins whose web pages may read the API, such as `https://karma.example.org`.
@@ -76,10 +76,11 @@ section! {
         /// old volume.
         rejoin_after_removal: bool = false;
         /// File with a secret of at least 32 characters that all nodes share, relative to the configuration file. With
-        /// it, nodes authenticate each other and encrypt their traffic. A cluster with logins needs it, or `grpc_tls`.
+        /// it, nodes authenticate each other and encrypt their traffic. Client authentication requires it, or
+        /// `grpc_tls`.
         cluster_secret_file: String = String::new();
-        /// Number of replicas per shard, given enough nodes. An even number counts as the next odd one. Only read when
-        /// a cluster is bootstrapped: `metrolith cluster replication` changes it later.
+        /// Replication factor: the replicas per shard, given enough nodes. An even number counts as the next odd one.
+        /// Only read when a cluster is bootstrapped: `metrolith cluster replication` changes it later.
         replication: u32 = 3, within 1, 7;
         /// How long a node may be unreachable before its replicas move to other nodes.
         replace_after: Duration = secs(600), within secs(5), hours(240);
@@ -87,7 +88,7 @@ section! {
         /// environment variables. For a new node, empty means `file://<data_dir>/bucket`, or the cluster's bucket if
         /// `join` is set. That default moves to `<data_dir>-bucket` when a second node joins.
         bucket: String = String::new();
-        /// The id of a cluster that is gone for good. A new cluster takes over its bucket, with all the data in it.
+        /// The id of a cluster that is gone for good. A new cluster adopts its bucket, with all the data in it.
         take_over_bucket: String = String::new();
         /// Serves the tables of another cluster's `bucket`, and follows its commits. The node changes nothing there,
         /// joins no cluster, and runs no rules or scrapes.
@@ -112,7 +113,7 @@ section! {
         builtin_alerts: bool = true;
         /// How long such a problem must last before its alert fires.
         builtin_alerts_for: Duration = secs(60), within secs(1), hours(24);
-        /// The operator's tenant, whose Alertmanagers get the built-in alerts about nodes, storage and files. These
+        /// The admin tenant, whose Alertmanagers get the built-in alerts about nodes, storage and files. These
         /// alerts name other tenants. Empty means `rule_files_tenant` if that is set, and otherwise `anonymous`.
         builtin_alerts_tenant: String = String::new();
         /// Whether to serve the admin API (`/api/v1/admin/…`): flushes, compaction, draining and removing nodes, and
@@ -143,7 +144,7 @@ section! {
         rule_files_tenant: String = String::new();
         /// Default evaluation interval of rule groups.
         evaluation_interval: Duration = secs(60), within secs(1), hours(24);
-        /// Default query offset of rule groups. If it is set, even to 0s, rules do not wait for late samples.
+        /// Default query offset of rule groups. If it is set, even to 0s, rules do not wait for delayed samples.
         rule_query_offset: Duration = secs(0), within secs(0), hours(24);
     }
     sections {
@@ -166,7 +167,7 @@ section! {
         compaction: Compaction;
         /// Caching and garbage collection of the bucket.
         store: Store;
-        /// What the bucket holds besides tables: unflushed samples and tenants' settings.
+        /// The WAL archive in the bucket: unflushed samples and tenants' settings.
         archive: crate::archive::Archive;
         /// The samples that wait for the destinations of `remote_write`.
         sending: crate::sending::Sending;
@@ -255,9 +256,9 @@ section! {
 section! {
     /// Consensus and its write-ahead log.
     pub struct Raft {
-        /// Size of one segment file of the log.
+        /// Size of one segment file of the WAL.
         segment_bytes: ByteSize = ByteSize::mib(64), within ByteSize::kib(64), ByteSize::gib(1);
-        /// Log bytes after which snapshots replace the oldest entries. If the disk has room, the log grows to
+        /// WAL bytes after which snapshots replace the oldest entries. If the disk has room, the WAL grows to
         /// at least twice their size.
         snapshot_log_bytes: ByteSize = ByteSize::mib(256), within ByteSize::mib(1), ByteSize::gib(64);
         /// Maximum total rate at which this node sends snapshots, so that moving replicas does not slow down writes.
@@ -282,7 +283,7 @@ section! {
     pub struct Flush {
         /// How often to check for windows that are due to be flushed.
         check_interval: Duration = secs(15), within Duration::from_millis(100), hours(1);
-        /// How often to close windows that were already due when they were opened. Without this delay, a sender
+        /// How often to close windows that were already due when they were opened. Without this delay, a client
         /// catching up after an outage would produce a small block at every check.
         late_interval: Duration = secs(300), within secs(0), hours(1);
         /// Maximum size of closed windows waiting for an unavailable bucket; above it, writes fail with 503.
@@ -356,7 +357,7 @@ section! {
         /// Number of query threads. Each query has its own thread; threads beyond the first are shared helpers for
         /// queries that read many series. 1 disables the helpers; 0 means one thread per core.
         threads: usize = 0, within 0, 1024;
-        /// A large query gets one node for this many estimated samples. A series counts as 200.
+        /// Query sharding: a query gets one node for this many estimated samples. A series counts as 200.
         /// With 0, no query gets more nodes for its size.
         samples_per_node: u64 = 10_000_000;
         /// Queries that take this long are logged with their cost; 0 disables the log.
@@ -383,7 +384,7 @@ section! {
     pub struct SelfMonitoring {
         /// Whether the node ingests its own metrics.
         enabled: bool = true;
-        /// Operator tenant that stores these metrics. It also sees the metrics about other tenants, both in storage and
+        /// Admin tenant that stores these metrics. It also sees the metrics about other tenants, both in storage and
         /// at `/api/v1/status/self_metrics`. Empty means `anonymous`, without the metrics about other tenants.
         tenant: String = String::new();
         /// How often the node ingests its own metrics.

@@ -15,7 +15,8 @@ use crate::value::ByteSize;
 section! {
     /// The limits of a tenant.
     pub struct Limits {
-        /// How far a sample may lag behind its tenant's newest sample. A lag of up to an hour is always allowed.
+        /// How far an out-of-order sample may lag behind its tenant's newest sample. A sample that is the newest of
+        /// its own series may lag by an hour even if this is shorter.
         out_of_order_time_window: Duration = hours(4), within secs(0), hours(24 * 365 * 100);
         /// How far in the future a sample's timestamp may be.
         creation_grace_period: Duration = secs(600), within secs(0), hours(24 * 365);
@@ -28,7 +29,7 @@ section! {
         /// Maximum number of active series per tenant across the cluster; 0 is unlimited. Existing series are never
         /// rejected. The default rises to what the cluster's heads can hold.
         max_global_series_per_user: u64 = 2_000_000;
-        /// The share by which a tenant may exceed that limit, except for the series that explode; 0 makes it hard.
+        /// The share by which a tenant may exceed that limit, except for a cardinality spike; 0 makes it hard.
         series_reserve: f64 = 0.2, within 0.0, 0.5;
         /// Maximum number of active series of one metric across the cluster; 0 is unlimited.
         max_global_series_per_metric: u64 = 0;
@@ -45,7 +46,7 @@ section! {
         /// blocked. Entries from the admin API add to those of the file.
         blocked_queries: List<BlockedQuery> = List::default();
         /// Maximum samples per second per tenant across the cluster; 0 is unlimited. Excess requests fail with 503,
-        /// which senders retry.
+        /// which clients retry.
         ingestion_rate: f64 = 0.0, within 0.0, 1e12;
         /// Maximum burst of samples per tenant; 0 means ten seconds of `ingestion_rate`.
         ingestion_burst_size: u64 = 0;
@@ -73,7 +74,7 @@ section! {
         ruler_evaluation_interval: RuleDefault<1> = RuleDefault(None);
         /// Default query offset of the tenant's rule groups, up to 1d. Empty means `rule_query_offset`.
         ruler_query_offset: RuleDefault<0> = RuleDefault(None);
-        /// How long alerts on the series of a silent sender, or of a failing `remote_read` entry without a tenant, go on firing; 0s resolves them as soon as their samples are missing.
+        /// How long alerts on the series of a stalled remote-write client, or of a failing `remote_read` entry without a tenant, go on firing; 0s resolves them as soon as their samples are missing.
         ruler_sender_outage_tolerance: Duration = secs(600), within secs(0), hours(1);
         /// How old recorded results may be to be evaluated again once their samples have arrived; 0s repairs none.
         ruler_max_repair_age: Duration = hours(24), within secs(0), hours(24 * 7);

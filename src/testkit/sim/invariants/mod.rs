@@ -1,4 +1,6 @@
-//! The simulator's invariants, one per file. Simple ones are checked inline instead (docs/decisions/0008).
+//! The simulator's invariants, one per file. Simple ones are checked inline instead.
+//!
+//! They are here and not in the crate `chaos`, because they inspect private state: heads, flushes, votes and messages.
 
 pub(super) mod catalog_and_heads_cover_once;
 mod decisions;
