@@ -78,7 +78,7 @@ async fn rare_deltas_have_the_rates_of_cumulative_points() {
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_are_kept_apart_or_all_but_one_are_told_what_they_lack() {
     let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
-    let node = node_with(dir.path(), documented("One instance for each sender", "yaml")).await;
+    let node = node_with(dir.path(), documented("One instance for each client", "yaml")).await;
     for (name, attribute, rate) in
         [("equal", None, 1.0), ("hashed", Some("other"), 3.0), ("named", Some("host.name"), 3.0)]
     {
