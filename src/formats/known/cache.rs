@@ -1,14 +1,15 @@
 //! The labels of the series that pushed and imported lines have spelled, shared by all requests.
 //!
 //! *Terms:*
-//! - scope: all that decides the labels of a text and holds for a whole request: its tenant, format and options.
+//! - scope: all that decides the labels of a text and holds for a whole request: its format and options.
 //! - context: the same for one line, such as the type of its metric.
 //! - run: the series that one request was the first to bring, in its order.
 //!
 //! *Invariants:*
-//! - Labels are given only for an equal scope, context and text. Hashes never decide.
+//! - Labels are given only for an equal tenant, scope, context and text. Hashes never decide.
 //! - The runs stay within the limit. Beyond it, a request holds two runs of about [`RUN_BYTES`].
-//! - A full cache keeps what it has. Evicting the oldest would give no hit at all to senders that take turns.
+//! - A full cache makes room for a tenant only at the cost of one that has more. So each can get an equal share.
+//! - A tenant keeps its oldest runs. Evicting those would give no hit at all to senders that take turns.
 //! - A line that comes in the remembered order takes no lock.
 //!
 //! *Not here:* choosing the limit (`ingest::pipeline`).
@@ -17,26 +18,25 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hashbrown::HashMap;
 use parking_lot::RwLock;
 
 use super::list::{TextHash, TextIndex, TextList};
-use metrolith_model::{Labels, TenantId};
+use metrolith_model::{Labels, TenantId, prefetch};
 
 /// A request shares its new series once they take this much.
 const RUN_BYTES: usize = 64 << 10;
-/// A full cache starts afresh once it has turned away this many times its limit. Its series may have ended, and
-/// learning them again adds at most a quarter to the parsing that was needed anyway.
-const REFUSED_LIMITS: usize = 4;
-/// Any cache starts afresh at this age, which frees the series of senders that have gone.
+/// A tenant starts afresh once the cache has refused this many times what the tenant has in it. Its series may have
+/// ended, and learning them again adds at most a quarter to the parsing that was needed anyway.
+const MAX_REFUSED_RATIO: usize = 4;
+/// Any tenant starts afresh at this age, which frees the series of senders that have gone.
 const MAX_AGE: Duration = Duration::from_mins(15);
 /// For the cache of a single file: enough for about 70,000 interleaved series of usual size.
 const DEFAULT_LIMIT: usize = 32 << 20;
+/// How many lines ahead labels are prefetched. Each set has an allocation of its own.
+const PREFETCH_DISTANCE: usize = 2;
 
-#[derive(PartialEq, Eq, Hash)]
-struct Scope {
-    tenant: TenantId,
-    settings: Vec<String>,
-}
+type Scope = Arc<[String]>;
 
 struct Line {
     labels: Labels,
@@ -45,14 +45,14 @@ struct Line {
 }
 
 struct Run {
-    scope: Arc<Scope>,
+    scope: Scope,
     lines: TextList<Line>,
     /// Of the labels.
     heap_bytes: usize,
 }
 
 impl Run {
-    fn new(scope: &Arc<Scope>) -> Self {
+    fn new(scope: &Scope) -> Self {
         Self { scope: Arc::clone(scope), lines: TextList::new(), heap_bytes: 0 }
     }
 
@@ -61,10 +61,10 @@ impl Run {
         at < self.lines.len() && self.lines.text(at) == text && self.lines.value(at).context == context
     }
 
-    /// What the run takes in the cache. The scope counts in each of its runs.
+    /// What the run takes in the cache. The scope and the tenant count in each of their runs.
     fn bytes(&self) -> usize {
-        let settings: usize = self.scope.settings.iter().map(|setting| size_of::<String>() + setting.len()).sum();
-        let fixed = 2 * (size_of::<Self>() + size_of::<Scope>()) + settings;
+        let settings: usize = self.scope.iter().map(|setting| size_of::<String>() + setting.len()).sum();
+        let fixed = 2 * (size_of::<Self>() + size_of::<(TenantId, Contents)>()) + settings;
         fixed + self.lines.bytes() + self.heap_bytes + self.lines.len() * TextIndex::<Place>::PLACE_BYTES
     }
 }
@@ -75,6 +75,7 @@ struct Place {
     line: u32,
 }
 
+/// The series of one tenant.
 #[derive(Default)]
 struct Contents {
     runs: Vec<Arc<Run>>,
@@ -86,7 +87,7 @@ struct Contents {
 }
 
 impl Contents {
-    fn find(&self, scope: &Arc<Scope>, hash: TextHash, text: &[u8], context: u8) -> Option<Place> {
+    fn find(&self, scope: &Scope, hash: TextHash, text: &[u8], context: u8) -> Option<Place> {
         self.index.find(hash, |place| {
             let run = &self.runs[place.run as usize];
             run.has(place.line as usize, text, context) && run.scope == *scope
@@ -105,12 +106,39 @@ impl Contents {
             }
         }
     }
+
+    fn remove_newest(&mut self) {
+        let Some(run) = self.runs.pop() else { return };
+        self.bytes -= run.bytes();
+        for at in 0..run.lines.len() {
+            self.index.remove(run.lines.value(at).hash, |place| place.run as usize == self.runs.len());
+        }
+        self.index.shrink_to_fit();
+    }
 }
 
 #[derive(Default)]
 struct State {
     limit: usize,
-    contents: Contents,
+    tenants: HashMap<TenantId, Contents>,
+}
+
+impl State {
+    fn bytes(&self) -> usize {
+        self.tenants.values().map(|contents| contents.bytes).sum()
+    }
+
+    /// Returns whether a tenant has room for so many more bytes, after taking it from those that would still have more.
+    fn make_room(&mut self, tenant: &TenantId, bytes: usize) -> bool {
+        let wanted = bytes + self.tenants.get(tenant).map_or(0, |own| own.bytes);
+        while self.bytes() + bytes > self.limit {
+            match self.tenants.values_mut().max_by_key(|contents| contents.bytes) {
+                Some(largest) if largest.bytes > wanted => largest.remove_newest(),
+                _ => return false,
+            }
+        }
+        true
+    }
 }
 
 /// A handle to a cache. The default has no room until [`Self::maintain`] sets a limit.
@@ -119,36 +147,24 @@ pub struct SeriesCache(Arc<RwLock<State>>);
 
 impl SeriesCache {
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(RwLock::new(State { limit, contents: Contents::default() })))
+        Self(Arc::new(RwLock::new(State { limit, tenants: HashMap::new() })))
     }
 
     pub fn of(&self, tenant: &TenantId) -> TenantCache {
         TenantCache { cache: self.clone(), tenant: tenant.clone() }
     }
 
-    /// Sets the limit, and empties a cache that is too large or too old. Returns its bytes. `now` is monotonic.
+    /// Sets the limit, and forgets what is too old, or everything if it is too large. Returns the bytes that remain.
+    /// `now` is monotonic.
     pub fn maintain(&self, limit: usize, now: Duration) -> usize {
         let mut state = self.0.write();
         state.limit = limit;
-        let age = now.saturating_sub(*state.contents.born_at.get_or_insert(now));
-        if state.contents.bytes <= limit && age < MAX_AGE {
-            return state.contents.bytes;
-        }
-        let _freed_after_the_lock = std::mem::take(&mut state.contents);
+        let is_too_large = state.bytes() > limit;
+        let is_too_old = |contents: &mut Contents| now.saturating_sub(*contents.born_at.get_or_insert(now)) >= MAX_AGE;
+        let _freed_after_the_lock = Vec::from_iter(state.tenants.extract_if(|_, own| is_too_large || is_too_old(own)));
+        let bytes = state.bytes();
         drop(state);
-        0
-    }
-
-    fn offer(&self, run: Arc<Run>) {
-        let (bytes, mut state) = (run.bytes(), self.0.write());
-        if state.contents.bytes + bytes <= state.limit {
-            return state.contents.add(run);
-        }
-        state.contents.refused_bytes += bytes;
-        if state.contents.refused_bytes / REFUSED_LIMITS > state.limit {
-            let _freed_after_the_lock = std::mem::take(&mut state.contents);
-            drop(state);
-        }
+        bytes
     }
 }
 
@@ -174,10 +190,9 @@ impl fmt::Debug for TenantCache {
 impl TenantCache {
     /// Begins a body. `settings` must name its format, and every option that can change the labels of a text.
     pub fn begin<'a>(&self, settings: impl IntoIterator<Item = &'a str>) -> KnownSeries {
-        let settings = settings.into_iter().map(str::to_owned).collect();
-        let scope = Arc::new(Scope { tenant: self.tenant.clone(), settings });
+        let scope: Scope = settings.into_iter().map(str::to_owned).collect();
         KnownSeries {
-            cache: self.cache.clone(),
+            cache: self.clone(),
             scope_hash: TextHash::of(&scope),
             own: Run::new(&scope),
             own_index: TextIndex::default(),
@@ -185,11 +200,34 @@ impl TenantCache {
             at: 0,
         }
     }
+
+    /// Returns the run of a text, and its place in it.
+    fn find(&self, scope: &Scope, hash: TextHash, text: &[u8], context: u8) -> Option<(Arc<Run>, usize)> {
+        let state = self.cache.0.read();
+        let contents = state.tenants.get(&self.tenant)?;
+        let place = contents.find(scope, hash, text, context)?;
+        Some((Arc::clone(&contents.runs[place.run as usize]), place.line as usize))
+    }
+
+    fn offer(&self, run: Arc<Run>) {
+        let bytes = run.bytes();
+        let mut state = self.cache.0.write();
+        let has_room = state.make_room(&self.tenant, bytes);
+        let contents = state.tenants.entry(self.tenant.clone()).or_default();
+        if has_room {
+            return contents.add(run);
+        }
+        contents.refused_bytes += bytes;
+        if contents.refused_bytes / MAX_REFUSED_RATIO > contents.bytes {
+            let _freed_after_the_lock = state.tenants.remove(&self.tenant);
+            drop(state);
+        }
+    }
 }
 
 /// One body's way through the cache. It shares its last new series when it is dropped.
 pub struct KnownSeries {
-    cache: SeriesCache,
+    cache: TenantCache,
     scope_hash: TextHash,
     /// The new series that are not shared yet.
     own: Run,
@@ -225,7 +263,11 @@ impl KnownSeries {
                 self.learn(text, Line { labels: parse()?, hash, context });
             }
         }
-        Ok(&self.run().lines.value(self.at).labels)
+        let lines = &self.run().lines;
+        if self.at + PREFETCH_DISTANCE < lines.len() {
+            prefetch(lines.value(self.at + PREFETCH_DISTANCE).labels.canonical());
+        }
+        Ok(&lines.value(self.at).labels)
     }
 
     #[inline]
@@ -240,10 +282,9 @@ impl KnownSeries {
             self.at = at as usize;
             return true;
         }
-        let contents = &self.cache.0.read().contents;
-        let Some(place) = contents.find(&self.own.scope, hash, text, context) else { return false };
-        self.shared = Some(Arc::clone(&contents.runs[place.run as usize]));
-        self.at = place.line as usize;
+        let Some((run, at)) = self.cache.find(&self.own.scope, hash, text, context) else { return false };
+        self.shared = Some(run);
+        self.at = at;
         true
     }
 

@@ -120,6 +120,17 @@ impl<P: Copy> TextIndex<P> {
         self.0.insert_unique(hash.widened(), (hash, place), |(hash, _)| hash.widened());
     }
 
+    /// Removes the place that `is_meant`, if there is one.
+    pub(super) fn remove(&mut self, hash: TextHash, is_meant: impl Fn(P) -> bool) {
+        if let Ok(entry) = self.0.find_entry(hash.widened(), |(own, place)| *own == hash && is_meant(*place)) {
+            entry.remove();
+        }
+    }
+
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.0.shrink_to_fit(|(hash, _)| hash.widened());
+    }
+
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }

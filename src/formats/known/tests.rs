@@ -14,7 +14,11 @@ fn tenant(name: &str) -> TenantId {
 
 /// Reads the series with these numbers as one body. Returns how many were parsed.
 fn parsed(cache: &SeriesCache, numbers: impl IntoIterator<Item = usize>) -> usize {
-    let (mut known, mut parsed) = (cache.of(&tenant("a")).begin([]), 0);
+    parsed_of(cache, "a", numbers)
+}
+
+fn parsed_of(cache: &SeriesCache, name: &str, numbers: impl IntoIterator<Item = usize>) -> usize {
+    let (mut known, mut parsed) = (cache.of(&tenant(name)).begin([]), 0);
     for text in numbers.into_iter().map(|number| format!("{number:0100}")) {
         let parse = || {
             parsed += 1;
@@ -83,6 +87,30 @@ fn a_small_cache_keeps_a_part_and_later_follows_other_series() {
     assert!((FLEET / 3..FLEET / 2).contains(&round(0..FLEET)));
     let of_new_fleet = [0; 20].map(|_| round(FLEET..FLEET + 1000));
     assert_eq!(of_new_fleet.last(), Some(&0));
+}
+
+#[test]
+fn a_tenant_that_floods_the_cache_neither_keeps_a_small_one_out_nor_evicts_it() {
+    const LIMIT: usize = 1 << 20;
+    let cache = SeriesCache::new(LIMIT);
+    parsed_of(&cache, "flood", 0..6000);
+    assert_eq!([0; 2].map(|_| parsed(&cache, 0..1000)), [1000, 0]);
+    assert!(cache.maintain(LIMIT, Duration::ZERO) <= LIMIT);
+    assert_eq!(parsed_of(&cache, "flood", 0..1000), 0, "it has lost only its newest series");
+    parsed_of(&cache, "flood", 6000..50_000);
+    assert_eq!(parsed(&cache, 0..1000), 0);
+}
+
+#[test]
+fn two_large_tenants_settle_on_half_of_the_cache_each() {
+    let cache = SeriesCache::new(1 << 20);
+    let rounds = [0; 2].map(|_| parsed_of(&cache, "b", 0..5000));
+    let alone = 5000 - rounds[1];
+    parsed(&cache, 0..5000);
+    for name in ["a", "b"] {
+        let known = 5000 - parsed_of(&cache, name, 0..5000);
+        assert!((alone * 4 / 10..alone * 7 / 10).contains(&known), "{name} knows {known} of {alone}");
+    }
 }
 
 #[test]
