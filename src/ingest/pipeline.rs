@@ -369,7 +369,7 @@ impl Ingest {
         let is_under_pressure = bytes > self.flusher.options.pressure_bytes;
         self.gate.observe_history(is_under_pressure || self.flusher.history_fill() > 1.0);
         self.config.memory().refresh();
-        self.maintain_series_cache();
+        self.maintain_caches();
         self.distributor.reserves.update(self.gate.series_reserve_bytes(), self.gate.accepts_new_series());
         let is_urgent = backlog > self.config.flush.max_backlog_bytes.0 / 2 || is_under_pressure;
         self.flusher.bucket.troubles.is_flush_urgent.store(is_urgent, Ordering::Relaxed);
@@ -380,10 +380,12 @@ impl Ingest {
         bytes
     }
 
-    /// The cache only saves CPU time, so it gives up its memory before new series are refused.
-    fn maintain_series_cache(&self) {
-        let usual = MAX_SERIES_CACHE_BYTES.min(self.config.memory().margin() / 2);
-        let limit = if self.gate.is_short_of_memory() { 0 } else { usual };
-        self.metrics.series_cache_bytes.set(self.series_cache.maintain(limit, self.clock.monotonic()) as i64);
+    /// These only save CPU time, so they give up their memory before new series are refused.
+    fn maintain_caches(&self) {
+        let margin = if self.gate.is_short_of_memory() { 0 } else { self.config.memory().margin() };
+        let now = self.clock.monotonic();
+        self.decoders.maintain(margin / 4, now);
+        let cache_bytes = self.series_cache.maintain(MAX_SERIES_CACHE_BYTES.min(margin / 2), now);
+        self.metrics.series_cache_bytes.set(cache_bytes as i64);
     }
 }

@@ -392,7 +392,7 @@ impl Components {
             senders: SenderClocks::default(),
             gate: Gate::new(gate, self.metrics.ingest.clone()).within(config.memory()),
             budgets: self.budgets.clone(),
-            decoders: DecoderPool::within(config.memory()),
+            decoders: DecoderPool::default(),
             decode_limits: DecodeLimits::for_body_size(body_bytes),
             series_cache: Default::default(),
             clock: Arc::clone(&self.clock),

@@ -123,7 +123,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
         senders: Default::default(),
         gate: Gate::new(gate_options, metrics.clone()),
         budgets,
-        decoders: DecoderPool::new(2),
+        decoders: DecoderPool::default(),
         series_cache: Default::default(),
         decode_limits: DecodeLimits::default(),
         clock: clock(),
