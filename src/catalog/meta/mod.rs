@@ -34,6 +34,7 @@ pub mod drill;
 pub mod editor;
 pub mod founding;
 pub(crate) mod horizons;
+mod kept_keys;
 pub mod leases;
 pub mod machine;
 pub(crate) mod majority;

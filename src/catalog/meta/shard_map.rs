@@ -95,8 +95,14 @@ impl TenantMap {
     /// Like [`Self::shard_of`], but does not compute a key that cannot matter.
     #[inline]
     pub fn shard_of_labels(&self, hash: u64, canonical: &str) -> ShardId {
+        self.shard_of(self.hashes_of(hash, canonical))
+    }
+
+    /// What [`Self::shard_of`] needs of a series, without a key that cannot matter.
+    #[inline]
+    pub fn hashes_of(&self, hash: u64, canonical: &str) -> SeriesHashes {
         let goes_by_key = !self.splits.is_empty() || (self.is_by_key && self.home.is_none());
-        self.shard_of(if goes_by_key { SeriesHashes::new(hash, canonical) } else { SeriesHashes::of_hash(hash) })
+        if goes_by_key { SeriesHashes::new(hash, canonical) } else { SeriesHashes::of_hash(hash) }
     }
 
     /// The shard of a series before all splits.
@@ -127,7 +133,7 @@ impl TenantMap {
     /// Nothing tells how much of that is still active, so this is rather too high than too low.
     pub fn estimate_series(&self, known: &[(ShardId, u64)]) -> u64 {
         let is_unknown = |split: &&Arc<Split>| known.iter().all(|(shard, _)| *shard != split.shard);
-        let kept: u64 = self.splits.iter().filter(is_unknown).map(|split| split.kept.len() as u64).sum();
+        let kept: u64 = self.splits.iter().filter(is_unknown).map(|split| split.kept.as_slice().len() as u64).sum();
         let has_split = |shard: ShardId| self.splits.of_shard(shard).next().is_some();
         let is_typical = |shard: ShardId| !has_split(shard) || known.iter().all(|(other, _)| has_split(*other));
         let typical = Vec::from_iter(known.iter().filter(|(shard, _)| is_typical(*shard)).map(|(_, series)| *series));

@@ -18,10 +18,8 @@ use std::fmt;
 use std::ops::{Deref, RangeInclusive};
 use std::sync::Arc;
 
-use hashbrown::HashSet;
-
+use super::kept_keys::KeptKeys;
 use metrolith_model::codec::{ByteReader, Malformed, put_varint};
-use metrolith_model::cold::ColdSort;
 use metrolith_model::{ShardId, ShardKey};
 
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -30,7 +28,7 @@ pub struct Split {
     /// The first key of each range, ascending, and its shard.
     pub ranges: Vec<(ShardKey, ShardId)>,
     pub last_key: ShardKey,
-    pub kept: HashSet<ShardKey>,
+    pub kept: KeptKeys,
     /// The shard's last flush. Its blocks up to there may have series that are not kept.
     pub flushed: u64,
     /// Likewise, the end of the tenant's queue in the shard's outbox.
@@ -41,7 +39,7 @@ impl Split {
     /// The shard of a key that was this shard's before.
     #[inline]
     pub fn shard_of(&self, key: ShardKey) -> ShardId {
-        self.target_of(key).filter(|_| !self.kept.contains(&key)).unwrap_or(self.shard)
+        self.target_of(key).filter(|_| !self.kept.contains(key)).unwrap_or(self.shard)
     }
 
     #[inline]
@@ -52,11 +50,8 @@ impl Split {
 
     /// Adds those of `keys` that would go to a target.
     pub fn keep(&mut self, keys: impl IntoIterator<Item = ShardKey>) {
-        for key in keys {
-            if self.target_of(key).is_some() {
-                self.kept.insert(key);
-            }
-        }
+        let added = keys.into_iter().filter(|key| self.target_of(*key).is_some());
+        self.kept = self.kept.as_slice().iter().copied().chain(added).collect();
     }
 
     /// The range that the split gives to a shard.
@@ -71,10 +66,9 @@ impl Split {
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let mut kept = Vec::from_iter(self.kept.iter().map(|key| u64::from(key.0)));
-        kept.cold_sort();
+        let kept = self.kept.as_slice();
         let ranges = self.ranges.iter().flat_map(|(first, shard)| [first.0, shard.0].map(u64::from));
-        let gaps = kept.iter().scan(0, |last, key| Some(key - std::mem::replace(last, *key)));
+        let gaps = kept.iter().scan(0, |last, key| Some(u64::from(key.0 - std::mem::replace(last, key.0))));
         let before = [self.shard.0.into(), self.ranges.len() as u64];
         let between = [self.last_key.0.into(), self.flushed, self.queued_until, kept.len() as u64];
         before.into_iter().chain(ranges).chain(between).chain(gaps).for_each(|number| put_varint(out, number));
@@ -93,10 +87,11 @@ impl Split {
         split.flushed = r.varint("flush of a split")?;
         split.queued_until = r.varint("queue of a split")?;
         let mut key = 0u32;
-        for _ in 0..r.count("kept keys")? {
+        let mut next_key = |r: &mut ByteReader<'_>| {
             key = key.checked_add(number(r)?).ok_or(r.malformed("kept keys"))?;
-            split.kept.insert(ShardKey(key));
-        }
+            Ok(ShardKey(key))
+        };
+        split.kept = (0..r.count("kept keys")?).map(|_| next_key(r)).collect::<Result<_, _>>()?;
         Ok(split)
     }
 }
@@ -117,6 +112,12 @@ impl Splits {
     #[inline]
     pub fn shard_of(&self, first: ShardId, key: ShardKey) -> ShardId {
         self.iter().fold(first, |shard, split| if split.shard == shard { split.shard_of(key) } else { shard })
+    }
+
+    /// Prepares for [`Self::shard_of`].
+    #[inline]
+    pub fn prefetch(&self, key: ShardKey) {
+        self.iter().for_each(|split| split.kept.prefetch(key));
     }
 
     pub fn of_shard(&self, shard: ShardId) -> impl DoubleEndedIterator<Item = &Arc<Split>> {

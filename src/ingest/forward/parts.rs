@@ -15,6 +15,8 @@ use metrolith_storage::head::SeriesKey;
 
 /// Maximum number of part lists kept for reuse.
 const MAX_SPARE_LISTS: usize = 32;
+/// This many rows are hashed before their shards are looked up. In between, the kept keys of splits are prefetched.
+const CHUNK_ROWS: usize = 32;
 
 /// Emptied part lists of finished requests, so that dividing does not allocate.
 #[derive(Default)]
@@ -26,17 +28,28 @@ impl PartLists {
         &self,
         IngestRequest { tenant, batch, .. }: IngestRequest<'_>,
         map: &TenantMap,
-        rows: impl Iterator<Item = u32>,
+        mut rows: impl Iterator<Item = u32>,
         metadata: impl Iterator<Item = u32>,
     ) -> Vec<ShardRows> {
         let mut parts = self.0.lock().pop().unwrap_or_default();
         parts.resize_with(map.map.shards as usize, ShardRows::default);
-        for index in rows {
-            let row = &batch.series[index as usize];
-            let part = &mut parts[map.shard_of_labels(row.hash, batch.labels_of(row)).0 as usize];
-            part.rows.push(index);
+        let mut chunk = Vec::with_capacity(CHUNK_ROWS);
+        loop {
             // Here the labels are read in order. A shard's rows are scattered, so it would wait for each.
-            part.keys.push(SeriesKey::new(row.hash, batch.labels_of(row)));
+            for index in rows.by_ref().take(CHUNK_ROWS) {
+                let row = &batch.series[index as usize];
+                let labels = batch.labels_of(row);
+                chunk.push((index, map.hashes_of(row.hash, labels), SeriesKey::new(row.hash, labels)));
+            }
+            if chunk.is_empty() {
+                break;
+            }
+            chunk.iter().for_each(|(_, hashes, _)| map.splits.prefetch(hashes.key));
+            for (index, hashes, key) in chunk.drain(..) {
+                let part = &mut parts[map.shard_of(hashes).0 as usize];
+                part.rows.push(index);
+                part.keys.push(key);
+            }
         }
         for index in metadata {
             let hash = series_hash(tenant.as_str(), &batch.metadata[index as usize].metric);
