@@ -75,11 +75,10 @@ pub(crate) enum LogOpKind {
 }
 
 impl LogOp {
-    /// The replicated shard for which this may be a part of a request.
+    /// The shard for which this may be a part of a request.
     pub(crate) fn written_shard(&self) -> Option<GroupId> {
-        let is_shard = self.group.id.shard().is_some() && self.group.is_replicated.load(Ordering::Relaxed);
         let is_part = matches!(self.kind, LogOpKind::Append(_)) && self.size() >= MIN_SPREAD_BYTES;
-        (is_shard && is_part).then_some(self.group.id)
+        (self.group.id.shard().is_some() && is_part).then_some(self.group.id)
     }
 
     fn size(&self) -> usize {
@@ -95,11 +94,14 @@ impl LogOp {
 pub(crate) fn wait_for_batch(
     queue: &Receiver<LogOp>,
     last_shard: Option<GroupId>,
+    last_sync: Duration,
     sleep: impl FnOnce(Duration),
 ) -> Option<LogOp> {
     let first = queue.recv().ok()?;
     if first.written_shard().is_some_and(|shard| Some(shard) != last_shard) {
-        sleep(COMMIT_DELAY);
+        // Parts that miss this sync would wait for its end anyway, so waiting as long does not delay their request.
+        let is_replicated = first.group.is_replicated.load(Ordering::Relaxed);
+        sleep(if is_replicated { COMMIT_DELAY } else { last_sync.min(COMMIT_DELAY) });
     }
     Some(first)
 }
@@ -153,17 +155,19 @@ mod tests {
     }
 
     #[test]
-    fn only_a_large_append_to_one_of_several_replicated_shards_waits_for_other_leaders() {
+    fn only_a_large_append_to_one_of_several_shards_waits_for_the_others() {
+        const LAST_SYNC: Duration = Duration::from_micros(300);
         for (group, is_replicated, bytes, last_shard, expected) in [
             (SHARD, true, 2000, GroupId(2), COMMIT_DELAY),
             (SHARD, true, 2000, SHARD, Duration::ZERO),
             (SHARD, true, 50, GroupId(2), Duration::ZERO),
-            (SHARD, false, 2000, GroupId(2), Duration::ZERO),
+            (SHARD, false, 2000, GroupId(2), LAST_SYNC),
+            (SHARD, false, 2000, SHARD, Duration::ZERO),
             (GroupId::ALERTING, true, 2000, SHARD, Duration::ZERO),
         ] {
             let ((sender, queue), mut waited) = (std::sync::mpsc::channel(), Duration::ZERO);
             sender.send(append(group, is_replicated, bytes)).unwrap();
-            assert!(wait_for_batch(&queue, Some(last_shard), |delay| waited = delay).is_some());
+            assert!(wait_for_batch(&queue, Some(last_shard), LAST_SYNC, |delay| waited = delay).is_some());
             assert_eq!(waited, expected);
         }
     }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::thread::sleep;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -64,6 +65,8 @@ pub(crate) struct LogWriter {
     first_reusable: u64,
     /// Total size of all segments above which the oldest are due for deletion.
     limit_bytes: u64,
+    /// How long the last sync took.
+    last_sync: Duration,
 }
 
 impl LogWriter {
@@ -94,6 +97,7 @@ impl LogWriter {
             cached_bytes: 0,
             first_reusable: 0,
             limit_bytes: options.log_bytes,
+            last_sync: Duration::ZERO,
         };
         this.encode_checkpoints();
         this.shared.wait_for_space(|| this.write_buffer())?;
@@ -107,8 +111,10 @@ impl LogWriter {
         let mut ops = Vec::new();
         let mut next = None;
         let mut last_shard = None;
-        while let Some(first) =
-            next.take().or_else(|| queue.try_recv().ok()).or_else(|| wait_for_batch(queue, last_shard, sleep))
+        while let Some(first) = next
+            .take()
+            .or_else(|| queue.try_recv().ok())
+            .or_else(|| wait_for_batch(queue, last_shard, self.last_sync, sleep))
         {
             let bytes = dequeue_batch(first, queue, &mut ops, &mut next);
             last_shard = ops.iter().rev().find_map(LogOp::written_shard).or(last_shard);
@@ -285,8 +291,9 @@ impl LogWriter {
         let started_at = self.shared.clock.monotonic();
         // Every sync error is fatal, because the content of the disk is unknown afterwards.
         self.active.file.sync().map_err(|e| io::Error::other(format!("sync: {e}")))?;
+        self.last_sync = self.shared.clock.monotonic().saturating_sub(started_at);
         let metrics = &self.shared.metrics;
-        metrics.record_fsync(self.shared.clock.monotonic().saturating_sub(started_at));
+        metrics.record_fsync(self.last_sync);
         metrics.log_written.inc_by(self.buf.bytes.len() as u64);
         self.end += self.buf.bytes.len() as u64;
         self.buf.bytes.clear();
