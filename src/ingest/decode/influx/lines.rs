@@ -71,7 +71,13 @@ impl<'a> Lines<'a> {
     }
 
     /// The measurement and tags of the next line, if that is valid: the text before the first space without an escape.
-    pub(super) fn series_text(&self) -> &'a [u8] {
+    /// `expected_length` is that of an earlier such text, with which the line begins.
+    pub(super) fn series_text(&self, expected_length: Option<usize>) -> &'a [u8] {
+        if let Some((text, [b' ', ..])) = expected_length.map(|length| self.rest.split_at(length))
+            && !text.ends_with(b"\\")
+        {
+            return text;
+        }
         let mut end = 0;
         while let Some(found) = memchr::memchr3(b' ', b'\n', b'\\', &self.rest[end..]) {
             end += found;

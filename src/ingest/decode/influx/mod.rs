@@ -75,23 +75,24 @@ pub fn unit_ns(precision: &str) -> Option<i64> {
 
 /// Adds the valid lines of `body` to `builder`. Fails only if the batch grows beyond the limits.
 pub fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder) -> Result<Report, String> {
-    let (mut lines, mut point, mut labels) = (Lines::new(body), Point::default(), SeriesLabels::default());
+    let (mut lines, mut point) = (Lines::new(body), Point::default());
     let (mut known, mut tags) = (options.known_series(), Tags::new());
     let (mut report, DecodeLimits { series, text_bytes, .. }) = (Report::default(), &options.limits);
-    let mut fractions = Vec::new();
+    let (mut fractions, mut name) = (Vec::new(), String::new());
     while let Some(line) = lines.seek() {
-        let text = lines.series_text();
+        let text = lines.series_text(known.expected_length(line));
         let line_tags = known.labels(text, 0, || tag_labels(text, &mut tags, options));
-        let time = lines.read(&mut point, line_tags.is_ok().then_some(text.len())).and_then(|()| {
+        let valid = lines.read(&mut point, line_tags.is_ok().then_some(text.len())).and_then(|()| {
             if point.fields.iter().all(|(_, value)| value.is_none()) {
                 report.text_fields += point.fields.len() as u64;
                 return Err(LineError("only numbers and booleans are stored, and the line has none", line));
             }
-            labels.set_tags(line_tags.map_err(|fault| LineError(fault, line))?);
-            time_ms(point.time, options).map_err(|fault| LineError(fault, line))
+            let tags = line_tags.map_err(|fault| LineError(fault, line))?;
+            let time = time_ms(point.time, options).map_err(|fault| LineError(fault, line))?;
+            Ok((LineTags::of(tags), time))
         });
-        let Ok((t, fraction_ns)) =
-            time.inspect_err(|error| report.add_invalid(&body[..body.len() - line.len()], error))
+        let Ok((line_tags, (t, fraction_ns))) =
+            valid.inspect_err(|error| report.add_invalid(&body[..body.len() - line.len()], error))
         else {
             continue;
         };
@@ -101,8 +102,8 @@ pub fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder) -> Res
                 continue;
             };
             fractions.push(fraction_ns);
-            labels.set_name(&point.measurement, field, options);
-            builder.float(SampleRow { t, v, start: 0 }).end_counted_series(&labels.canonical, labels.count);
+            builder.float(SampleRow { t, v, start: 0 });
+            line_tags.end_series(metric_name(&point.measurement, field, options, &mut name), builder);
             // Every field repeats the tags, so a small body can make a huge batch.
             if builder.batch.series.len() > *series || builder.batch.labels.len() > *text_bytes {
                 return Err(format!(
@@ -184,39 +185,44 @@ fn tag_labels<'a>(series: &'a [u8], tags: &mut Tags<'a>, options: &'a Options) -
     Labels::from_canonical(&canonical).ok_or("an extra label has no name")
 }
 
-/// Writes the label sets of a line's fields, which differ only in the metric name.
-#[derive(Default)]
-struct SeriesLabels {
-    /// The tags that sort before and after the metric name, in canonical form.
-    before: String,
-    after: String,
-    name: String,
-    canonical: String,
+/// The labels that the fields of a line share, in canonical form.
+struct LineTags<'a> {
+    /// Those that sort before the metric name.
+    before: &'a str,
+    after: &'a str,
     count: usize,
 }
 
-impl SeriesLabels {
-    fn set_tags(&mut self, tags: &Labels) {
+impl<'a> LineTags<'a> {
+    fn of(tags: &'a Labels) -> Self {
         let mut rest = tags.iter();
         while rest.clone().next().is_some_and(|(name, _)| name < METRIC_NAME) {
             rest.next();
         }
         let (before, after) = tags.canonical().split_at(tags.canonical().len() - rest.rest().len());
-        before.clone_into(&mut self.before);
-        after.clone_into(&mut self.after);
-        self.count = tags.len() + 1;
+        Self { before, after, count: tags.len() }
     }
 
-    fn set_name(&mut self, measurement: &str, field: &str, options: &Options) {
-        self.name.clear();
-        match (measurement, field) {
-            ("", _) => self.name.push_str(field),
-            (_, "value") if options.has_bare_value => self.name.push_str(measurement),
-            _ => self.name.extend([measurement, "_", field]),
+    fn end_series(&self, metric: &str, builder: &mut BatchBuilder) {
+        let labels = &mut builder.batch.labels;
+        let from = labels.len();
+        labels.push_str(self.before);
+        push_canonical(labels, METRIC_NAME, metric);
+        labels.push_str(self.after);
+        builder.end_written_series(from, None, self.count + 1);
+    }
+}
+
+/// `buffer` only lends its allocation.
+fn metric_name<'a>(measurement: &'a str, field: &'a str, options: &Options, buffer: &'a mut String) -> &'a str {
+    match (measurement, field) {
+        ("", _) => field,
+        (_, "value") if options.has_bare_value => measurement,
+        _ => {
+            buffer.clear();
+            buffer.extend([measurement, "_", field]);
+            buffer
         }
-        self.canonical.clone_from(&self.before);
-        push_canonical(&mut self.canonical, METRIC_NAME, &self.name);
-        self.canonical.push_str(&self.after);
     }
 }
 

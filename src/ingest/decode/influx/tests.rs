@@ -194,7 +194,7 @@ fn the_text_of_a_series_ends_where_its_tags_do() {
             let fault = lines.read(&mut point, series_length).err().map(|error| error.to_string());
             (fault, point.measurement, point.fields, lines.seek())
         };
-        let series = Lines::new(&line).series_text();
+        let series = Lines::new(&line).series_text(None);
         if Lines::new(series).tags(&mut Tags::new()).is_ok() {
             assert_eq!(read(Some(series.len())), read(None), "{:?}", String::from_utf8_lossy(&line));
         } else {
