@@ -33,16 +33,18 @@ pub(super) async fn read(
 ) -> Result<Bytes, WriteFailure> {
     let read_error = |e: axum::Error| WriteFailure::new(Kind::Invalid, format!("read body: {e}"));
     let read_all = async {
-        if let Some(length) = header_text(headers, "content-length").and_then(|text| text.parse().ok()) {
-            check_length(length, limit)?;
-            permit.grow(length)?;
-            return axum::body::to_bytes(body, limit).await.map_err(read_error);
-        }
-        let (mut chunks, mut buffer) = (body.into_data_stream(), BytesMut::new());
+        let declared = header_text(headers, "content-length").and_then(|text| text.parse().ok()).unwrap_or(0);
+        check_length(declared, limit)?;
+        permit.grow(declared)?;
+        // Each chunk is copied at once: however short, it would pin a whole buffer of the connection.
+        let (mut chunks, mut buffer) = (body.into_data_stream(), BytesMut::with_capacity(declared));
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(read_error)?;
-            check_length(buffer.len() + chunk.len(), limit)?;
-            permit.grow(chunk.len())?;
+            let length = buffer.len() + chunk.len();
+            check_length(length, limit)?;
+            if length > declared {
+                permit.grow(chunk.len())?;
+            }
             buffer.extend_from_slice(&chunk);
         }
         Ok(buffer.freeze())
