@@ -13,31 +13,36 @@ const WINDOW_BYTES: (u64, u64) = (8 << 20, 128 << 20);
 /// Decompresses a stream that starts with the magic number of gzip or zstd, and passes any other through. No
 /// uncompressed dump starts with either number.
 pub fn decompressed<'a>(input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
-    open(input, WINDOW_BYTES.1).map(|(plain, _)| plain)
+    open(BufReader::with_capacity(BUFFER_BYTES, input), WINDOW_BYTES.1)
 }
 
-/// Like [`decompressed`], for the body of a request. Also returns the bytes that reading will allocate for the window
-/// of the first zstd frame. A later frame is refused if it needs both more than that and more than 8 MiB.
-pub fn decompressed_with_window<'a>(input: impl Read + 'a) -> io::Result<(Box<dyn BufRead + 'a>, usize)> {
+/// Like [`decompressed`], for the body of a request. A zstd frame is refused if its window is larger than both the
+/// body's [`window_bytes`] and 8 MiB.
+pub fn decompressed_body<'a>(input: impl BufRead + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
     open(input, WINDOW_BYTES.0)
 }
 
-fn open<'a>(mut input: impl Read + 'a, allowed_window: u64) -> io::Result<(Box<dyn BufRead + 'a>, usize)> {
+/// The bytes that reading a stream with this start allocates for the window of its first zstd frame.
+pub fn window_bytes(start: &[u8]) -> usize {
+    if start.starts_with(&ZSTD_MAGIC) { window_of(start).min(WINDOW_BYTES.1) as usize } else { 0 }
+}
+
+fn open<'a>(mut input: impl BufRead + 'a, allowed_window: u64) -> io::Result<Box<dyn BufRead + 'a>> {
     let mut start = Vec::new();
     input.by_ref().take(HEADER_BYTES).read_to_end(&mut start)?;
     let (is_gzip, is_zstd) = (start.starts_with(&GZIP_MAGIC), start.starts_with(&ZSTD_MAGIC));
-    let window = if is_zstd { window_of(&start).min(WINDOW_BYTES.1) } else { 0 };
+    let window = allowed_window.max(window_bytes(&start) as u64);
     let input = Cursor::new(start).chain(input);
     let plain: Box<dyn Read + 'a> = match () {
-        () if is_gzip => Box::new(flate2::read::MultiGzDecoder::new(input)),
+        () if is_gzip => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
         () if is_zstd => {
-            let mut decoder = zstd::Decoder::new(input)?;
-            decoder.window_log_max(window.max(allowed_window).next_power_of_two().ilog2())?;
+            let mut decoder = zstd::Decoder::with_buffer(input)?;
+            decoder.window_log_max(window.next_power_of_two().ilog2())?;
             Box::new(decoder)
         }
-        () => Box::new(input),
+        () => return Ok(Box::new(input)),
     };
-    Ok((Box::new(BufReader::with_capacity(BUFFER_BYTES, plain)), window as usize))
+    Ok(Box::new(BufReader::with_capacity(BUFFER_BYTES, plain)))
 }
 
 /// The window size in a frame's header (RFC 8878, 3.1.1.1). The decoder reports a damaged header.
@@ -68,8 +73,8 @@ mod tests {
 
     /// The length of the content if it can be read, and the reported window.
     fn read(frames: &[Vec<u8>]) -> (Option<usize>, usize) {
-        let (mut plain, window) = decompressed_with_window(Cursor::new(frames.concat())).unwrap();
-        (plain.read_to_end(&mut Vec::new()).ok(), window)
+        let body = frames.concat();
+        (decompressed_body(&body[..]).unwrap().read_to_end(&mut Vec::new()).ok(), window_bytes(&body))
     }
 
     #[test]

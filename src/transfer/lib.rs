@@ -17,7 +17,7 @@ pub mod export;
 pub mod rollups;
 pub mod tsdb;
 
-pub use compression::{decompressed, decompressed_with_window};
+pub use compression::{decompressed, decompressed_body, window_bytes};
 pub use error::Error;
 
 use metrolith_model::{Columns, Labels};

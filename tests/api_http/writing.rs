@@ -459,6 +459,24 @@ async fn import_paths_behave_as_clients_of_victoriametrics_expect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_import_of_several_batches_stores_all_or_ends_with_the_refusal_of_its_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let slow = Limits { ingestion_rate: 0.001, ..Limits::default() };
+    let (node, t) = (TestNode::start_with(dir.path(), &[], &[("slow", slow)]).await, recent());
+    assert_eq!(node.write_as("slow", vec![metric("first", &[(t, 1.0)])]).await.status, STORED);
+    // Two series take turns, so each line adds its labels to the batch.
+    let long = "x".repeat(2000);
+    let body: String = (0..5000).map(|n| format!("m{{n=\"{}{long}\"}} 1 {}\n", n % 2, t - n)).collect();
+    for (tenant, status, count) in [("free", STORED, "5000"), ("slow", 503, "0")] {
+        let request = node.client.post(format!("{}/api/v1/import/prometheus", node.url));
+        assert_eq!(request.header("X-Scope-OrgID", tenant).body(body.clone()).send().await.unwrap().status(), status);
+        let answer = node.instant_as(Some(tenant), "sum(count_over_time(m[1m])) or vector(0)", t).await;
+        assert!(answer.contains(&format!("\"{count}\"")), "{tenant}: {answer}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn repeated_lines_get_the_tenant_and_the_extra_labels_of_their_own_request() {
     let dir = tempfile::tempdir().unwrap();
     let (node, start) = (TestNode::start(dir.path()).await, recent());

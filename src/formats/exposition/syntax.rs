@@ -266,6 +266,7 @@ pub(super) fn skip_blanks(text: &[u8], dialect: Dialect) -> &[u8] {
     }
 }
 
+#[inline]
 pub fn is_blank(byte: &u8) -> bool {
     matches!(byte, b' ' | b'\t')
 }

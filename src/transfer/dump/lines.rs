@@ -5,7 +5,7 @@
 //! *Not here:* whether that line is cut off (`truncation`).
 
 use std::fmt::Display;
-use std::io::{BufRead, Read};
+use std::io::{self, BufRead};
 
 use super::sink::Sink;
 use super::{Error, Options};
@@ -81,9 +81,9 @@ impl<'a> Lines<'a> {
     }
 
     fn read(&mut self) -> Result<bool, Error> {
-        self.line.clear();
-        let read = Read::take(&mut *self.input, self.limit.bytes as u64 + 1).read_until(b'\n', &mut self.line);
-        if read.map_err(|error| Error::io(format_args!("read {}, line {}", self.name, self.number + 1), error))? == 0 {
+        let read = self.fill_line();
+        read.map_err(|error| Error::io(format_args!("read {}, line {}", self.name, self.number + 1), error))?;
+        if self.line.is_empty() {
             return Ok(false);
         }
         self.number += 1;
@@ -100,6 +100,24 @@ impl<'a> Lines<'a> {
             return Err(self.error(format_args!("the line is longer than {} MiB; {advice}", bytes >> 20)));
         }
         Ok(true)
+    }
+
+    /// Reads up to a line break, or one byte beyond the limit. `read_until` would search without vector instructions.
+    fn fill_line(&mut self) -> io::Result<()> {
+        self.line.clear();
+        loop {
+            let available = match self.input.fill_buf() {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                result => result?,
+            };
+            let allowed = &available[..available.len().min(self.limit.bytes + 1 - self.line.len())];
+            let length = memchr::memchr(b'\n', allowed).map_or(allowed.len(), |at| at + 1);
+            self.line.extend_from_slice(&allowed[..length]);
+            self.input.consume(length);
+            if length == 0 || self.has_line_break() {
+                return Ok(());
+            }
+        }
     }
 }
 

@@ -2,47 +2,55 @@
 //!
 //! *Terms:* a *dump* is a stream of samples in one of these formats.
 //!
+//! *Flow:* a thread decodes the body, and hands each batch to the request's task, which stores it.
+//!
 //! *Invariants:* 204 means that every sample is durable. After 400 all valid lines are stored and the body names the
 //! others; after 429 or 503 the request can be repeated, because duplicates are harmless. The body is decoded as it
 //! arrives, so its size is unlimited and one batch at a time is in memory.
 //!
-//! *Not here:* the formats (`transfer::dump`), storing (`ingest::backfill`).
+//! *Not here:* receiving (`upload`), the formats (`transfer::dump`), storing (`ingest::backfill`).
 
-use std::io::{self, Read};
+use std::io;
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{BodyDataStream, Bytes};
 use axum::extract::{Path, Request, State};
+use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use futures::StreamExt;
+use futures::FutureExt;
 use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinError;
+use tokio::time::sleep;
 
 use super::thanos::thanos_tenant;
+use super::upload::Upload;
 use crate::http::app::App;
 use crate::http::params::Params;
 use crate::http::reply::write_error;
 use crate::http::team::Team;
 use crate::http::tenant::Tenant;
 use metrolith_catalog::meta::editor::to_error;
-use metrolith_env::work::{WaitFor, run_blocking};
+use metrolith_env::long_work;
+use metrolith_env::work::{WaitFor, run_blocking, spawn};
 use metrolith_formats::known::TenantCache;
 use metrolith_ingest::outcome::WriteOutcome;
 use metrolith_ingest::write::Write;
 use metrolith_ingest::{IngestError, Origin, thanos};
 use metrolith_model::error::{Error, Kind};
 use metrolith_model::{Batch, BatchBuilder, Labels, LabelsBuilder, SampleRow, TenantId};
-use metrolith_transfer::decompressed_with_window;
-use metrolith_transfer::dump::{self, CsvFormat, Format, Options};
+use metrolith_transfer::dump::{self, CsvFormat, Format, Options, Report};
+use metrolith_transfer::{decompressed_body, window_bytes};
 
 /// A batch is stored once it takes about this much memory.
 const BATCH_BYTES: usize = 8 << 20;
+/// Preparing a larger batch for the shards would hold an async worker for too long.
+const MAX_INLINE_BYTES: usize = 1 << 20;
 /// Each request occupies a blocking thread while it lasts, and queries need those threads too.
 pub const MAX_CONCURRENT_IMPORTS: usize = 32;
-/// How long the sender may pause.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
 /// `POST /api/v1/import`.
@@ -72,16 +80,19 @@ pub(super) async fn import(
             format!("more than {MAX_CONCURRENT_IMPORTS} imports are running: retry"),
         );
     };
-    let runtime = Handle::current();
-    let work = move || {
+    // A task of its own, so that a client's disconnect cannot cancel it before its accounting is complete.
+    let task = spawn(async move {
         let _permit = permit;
-        store(&app, &tenant, (&format, &options), request, &runtime)
-    };
-    match run_blocking(work).await {
-        Ok(Ok(())) => StatusCode::NO_CONTENT.into_response(),
-        Ok(Err(e)) => write_error(e.kind, format!("{e}\n")),
-        Err(e) => write_error(Kind::Internal, format!("import failed: {e}")),
+        decode_and_store(&app, &tenant, (format, options), request).await
+    });
+    match task.await.unwrap_or_else(|e| Err(task_error(e))) {
+        Ok(()) => StatusCode::NO_CONTENT.into_response(),
+        Err(e) => write_error(e.kind, format!("{e}\n")),
     }
+}
+
+fn task_error(e: JoinError) -> Error {
+    Error::new(Kind::Internal, format!("import failed: {e}"))
 }
 
 /// Reads the format from the path, and the options from the URL's parameters.
@@ -119,59 +130,83 @@ pub(super) fn extra_labels(params: &Params) -> Result<Labels, String> {
     Ok(labels.build())
 }
 
-/// Decodes the body and stores it batch by batch. Runs on a thread that may block.
-fn store(
+/// A full batch, and the way back for its emptied builder.
+type FullBatch = (BatchBuilder, oneshot::Sender<BatchBuilder>);
+type Decoded = Result<Report, metrolith_transfer::Error>;
+
+async fn decode_and_store(
     app: &App,
     tenant: &TenantId,
-    (format, options): (&Format, &Options),
+    (format, options): (Format, Options),
     request: Request,
-    runtime: &Handle,
 ) -> Result<(), Error> {
-    // The gate limits the memory of all writes in flight. The reservation starts empty and grows to the size of the
-    // largest batch, so a short request reserves only what it uses.
-    let mut write = app.ingest.begin(Origin::Import, tenant, 0).map_err(to_error)?;
     let (request, body) = request.into_parts();
-    write.selectors = Team::of(&request.extensions).0;
-    let invalid = |message: String| Error::new(Kind::Invalid, message);
-    let thanos_tenant = thanos_tenant(app, &request.headers, tenant).map_err(invalid)?;
-    let input = decompressed_with_window(BodyReader { chunks: body.into_data_stream(), chunk: Bytes::new(), runtime });
-    if let Ok((_, window_bytes)) = &input {
-        write.permit.grow(*window_bytes).map_err(to_error)?;
-    }
-    let mut pooled = app.ingest.decoders.take();
-    let mut builder = BatchBuilder::extending(tenant, std::mem::take(&mut pooled.batch));
-    let (mut outcome, mut reserved) = (WriteOutcome::default(), 0);
-    let mut uncounted = Uncounted { app, tenant, batches: Vec::new() };
-    let mut flush = |builder: &mut BatchBuilder| {
-        if let Some(name) = &thanos_tenant {
-            thanos::add_tenant(tenant, (&mut builder.batch, &mut builder.bounds), name).map_err(invalid)?;
+    let mut import = Import::begin(app, tenant, &request)?;
+    let upload = Upload::begin(body).await;
+    import.write.permit.grow(window_bytes(upload.received())).map_err(to_error)?;
+    // Only a short import borrows the memory that pushes reuse. A long one would keep it from them.
+    let mut pooled = (!upload.is_pending()).then(|| app.ingest.decoders.take());
+    let batch = pooled.as_mut().map(|pooled| std::mem::take(&mut pooled.batch)).unwrap_or_default();
+    let builder = BatchBuilder::extending(tenant, batch);
+    let (sender, mut full_batches) = mpsc::unbounded_channel::<FullBatch>();
+    let mut decoding = pin!(run_blocking(move || decode(&format, &options, upload, builder, &sender)));
+    let (last_batch, report) = loop {
+        tokio::select! {
+            biased;
+            decoded = &mut decoding => break decoded.map_err(task_error)?,
+            Some((mut builder, back)) = full_batches.recv() => {
+                pooled = None;
+                import.store(&mut builder).await?;
+                // If the thread has panicked, `decoding` says so.
+                drop(back.send(builder));
+            }
         }
-        outcome.rejected.merge(&app.ingest.shape_imported(tenant, &mut builder.batch, &mut builder.bounds));
-        write.permit.grow(builder.batch.bytes().saturating_sub(reserved)).map_err(to_error)?;
-        reserved = reserved.max(builder.batch.bytes());
-        outcome.merge(&runtime.wait_for(store_batch(&write, builder, outcome.samples > 0)).map_err(to_error)?);
-        runtime.wait_for(uncounted.find_in(&builder.batch, &mut outcome))?;
-        builder.clear();
-        Ok::<(), Error>(())
     };
-    let mut failure = None;
+    if let Some(mut builder) = last_batch {
+        import.store(&mut builder).await?;
+        if let Some(mut pooled) = pooled {
+            pooled.batch = builder.batch;
+        }
+    }
+    import.uncounted.reject(&mut import.outcome).await?;
+    conclude(&import.outcome, report)
+}
+
+/// Runs on a thread that may block. Returns the last batch, unless the request has failed to store an earlier one.
+fn decode(
+    format: &Format,
+    options: &Options,
+    upload: Upload,
+    builder: BatchBuilder,
+    full_batches: &mpsc::UnboundedSender<FullBatch>,
+) -> (Option<BatchBuilder>, Decoded) {
+    let hand_over = |full: BatchBuilder| {
+        let (back, emptied) = oneshot::channel();
+        full_batches.send((full, back)).ok()?;
+        Handle::current().wait_for(emptied).ok()
+    };
     // VictoriaMetrics reads small timestamps in Prometheus text as seconds.
     let is_text = matches!(format, Format::PrometheusText);
-    let report = input.map_err(|e| metrolith_transfer::Error::io("read body", e)).and_then(|(mut input, _)| {
-        dump::decode(format, "body", &mut input, options, &mut |labels, samples| {
-            for &(t, v) in samples {
-                let t = if is_text && i32::try_from(t).is_ok() { t * 1000 } else { t };
-                builder.float(SampleRow { t, v, start: 0 });
-            }
-            builder.end_series(labels.canonical());
-            failure = if builder.batch.bytes() < BATCH_BYTES { None } else { flush(&mut builder).err() };
-            if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })
-    });
-    failure.map_or_else(|| flush(&mut builder), Err)?;
-    pooled.batch = builder.batch;
-    drop(pooled);
-    runtime.wait_for(uncounted.reject(&mut outcome))?;
+    let mut current = Some(builder);
+    let mut add_series = |labels: &Labels, samples: &[(i64, f64)]| {
+        let Some(builder) = &mut current else { return ControlFlow::Break(()) };
+        for &(t, v) in samples {
+            let t = if is_text && i32::try_from(t).is_ok() { t * 1000 } else { t };
+            builder.float(SampleRow { t, v, start: 0 });
+        }
+        builder.end_series(labels.canonical());
+        if builder.batch.bytes() >= BATCH_BYTES {
+            current = current.take().and_then(hand_over);
+        }
+        if current.is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    let input = decompressed_body(upload).map_err(|e| metrolith_transfer::Error::io("read body", e));
+    let report = input.and_then(|mut input| dump::decode(format, "body", &mut input, options, &mut add_series));
+    (current, report)
+}
+
+/// The result of an import whose samples are all stored or rejected.
+fn conclude(outcome: &WriteOutcome, report: Decoded) -> Result<(), Error> {
     let stored = format!("{} samples are stored", outcome.samples);
     let report = report.map_err(|e| {
         let is_timeout =
@@ -188,18 +223,58 @@ fn store(
     }
 }
 
-/// Stores a batch. A request that has already stored samples waits for the rate limit instead of failing, because the
-/// client's retry would send the whole body again.
-async fn store_batch(
-    write: &Write<'_>,
-    builder: &mut BatchBuilder,
-    has_stored_samples: bool,
-) -> Result<WriteOutcome, IngestError> {
-    loop {
-        let mut outcome = WriteOutcome::default();
-        match write.store((&mut builder.batch, builder.bounds), &mut outcome).await {
-            Err(IngestError::RateLimited { .. }) if has_stored_samples => tokio::time::sleep(RATE_LIMIT_PAUSE).await,
-            result => return result.map(|()| outcome),
+/// An admitted import, and what it has stored so far.
+struct Import<'a> {
+    app: &'a App,
+    tenant: &'a TenantId,
+    thanos_tenant: Option<String>,
+    write: Write<'a>,
+    /// The size of the largest batch, which the write has reserved at the gate.
+    reserved_bytes: usize,
+    outcome: WriteOutcome,
+    uncounted: Uncounted<'a>,
+}
+
+impl<'a> Import<'a> {
+    fn begin(app: &'a App, tenant: &'a TenantId, request: &Parts) -> Result<Self, Error> {
+        let mut write = app.ingest.begin(Origin::Import, tenant, 0).map_err(to_error)?;
+        write.selectors = Team::of(&request.extensions).0;
+        let thanos_tenant = thanos_tenant(app, &request.headers, tenant).map_err(|e| Error::new(Kind::Invalid, e))?;
+        let uncounted = Uncounted { app, tenant, batches: Vec::new() };
+        Ok(Self { app, tenant, thanos_tenant, write, reserved_bytes: 0, outcome: WriteOutcome::default(), uncounted })
+    }
+
+    /// Stores a batch, and empties its builder.
+    async fn store(&mut self, builder: &mut BatchBuilder) -> Result<(), Error> {
+        let is_large = builder.batch.bytes() > MAX_INLINE_BYTES;
+        let work = self.shape_and_store(builder).boxed();
+        if is_large { long_work::poll(work).await } else { work.await }
+    }
+
+    async fn shape_and_store(&mut self, builder: &mut BatchBuilder) -> Result<(), Error> {
+        let BatchBuilder { batch, bounds, .. } = builder;
+        if let Some(name) = &self.thanos_tenant {
+            thanos::add_tenant(self.tenant, (batch, bounds), name).map_err(|e| Error::new(Kind::Invalid, e))?;
+        }
+        self.outcome.rejected.merge(&self.app.ingest.shape_imported(self.tenant, batch, bounds));
+        self.write.permit.grow(batch.bytes().saturating_sub(self.reserved_bytes)).map_err(to_error)?;
+        self.reserved_bytes = self.reserved_bytes.max(batch.bytes());
+        let stored = self.store_at_allowed_rate(builder).await.map_err(to_error)?;
+        self.outcome.merge(&stored);
+        self.uncounted.find_in(&builder.batch, &mut self.outcome).await?;
+        builder.clear();
+        Ok(())
+    }
+
+    /// A request that has already stored samples waits for the rate limit instead of failing, because the client's
+    /// retry would send the whole body again.
+    async fn store_at_allowed_rate(&self, builder: &mut BatchBuilder) -> Result<WriteOutcome, IngestError> {
+        loop {
+            let mut outcome = WriteOutcome::default();
+            match self.write.store((&mut builder.batch, builder.bounds), &mut outcome).await {
+                Err(IngestError::RateLimited { .. }) if self.outcome.samples > 0 => sleep(RATE_LIMIT_PAUSE).await,
+                result => return result.map(|()| outcome),
+            }
         }
     }
 }
@@ -227,25 +302,5 @@ impl Uncounted<'_> {
             self.app.queries.reject_uncounted(self.tenant, &batch, outcome).await?;
         }
         Ok(())
-    }
-}
-
-/// Reads a request body on a thread that may block.
-struct BodyReader<'a> {
-    chunks: BodyDataStream,
-    chunk: Bytes,
-    runtime: &'a Handle,
-}
-
-impl Read for BodyReader<'_> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() {
-            let next = self.runtime.wait_for(async { tokio::time::timeout(IDLE_TIMEOUT, self.chunks.next()).await });
-            let Some(chunk) = next.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))? else { return Ok(0) };
-            self.chunk = chunk.map_err(io::Error::other)?;
-        }
-        let part = self.chunk.split_to(out.len().min(self.chunk.len()));
-        out[..part.len()].copy_from_slice(&part);
-        Ok(part.len())
     }
 }

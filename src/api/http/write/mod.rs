@@ -12,6 +12,7 @@ mod pushgateway;
 mod receive;
 mod remote;
 mod thanos;
+mod upload;
 
 use std::sync::Arc;
 
