@@ -71,7 +71,10 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
         ingest.quotas.sweep(ingest.clock.monotonic());
         context.shards.age(&context.views.current().epochs);
         for shard in context.shards.all().iter() {
+            let started_at = Instant::now();
             long_work::run(|| shard.state.lock_write().head.count_active(idle_minutes));
+            // Without a rest, a write would follow the count from shard to shard, and wait for all of them.
+            tokio::time::sleep(started_at.elapsed()).await;
         }
         tokio::time::sleep(MINUTE).await;
     }
