@@ -231,6 +231,7 @@ impl Deleter {
             let (replica, name, deletes) = (Arc::clone(&shard), tenant.clone(), Arc::clone(&deletes));
             let entries = work::offload(async move { resolve(&replica, name, &deletes, (applied.version, newest)) });
             for entry in entries.await.map_err(|_| unavailable("the node is stopping".to_owned()))?? {
+                shard.complete_capture().await.map_err(to_error)?;
                 shard.group.propose(entry).await.map_err(to_error)?;
             }
         }

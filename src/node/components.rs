@@ -93,6 +93,8 @@ pub(crate) struct Components {
     pub copy_backoff: (Duration, Duration),
     /// The size of the pieces into which a flush splits its commit.
     pub commit_piece_bytes: usize,
+    /// The number of series that drop a flushed window with one entry.
+    pub step_series: usize,
     pub scratch: block::Scratch,
     pub import: Option<metrolith_alerting::ruler::awaited_history::ImportWatch>,
 }
@@ -163,6 +165,7 @@ impl Components {
             metrics,
             copy_backoff,
             commit_piece_bytes: COMMIT_PIECE_BYTES,
+            step_series: metrolith_ingest::shard::machine::STEP_SERIES,
             scratch: block::Scratch::default(),
             import: None,
         }
@@ -348,6 +351,7 @@ impl Components {
             clock: Arc::clone(&self.clock),
             options: FlushOptions {
                 commit_piece_bytes: self.commit_piece_bytes,
+                step_series: self.step_series,
                 late_interval: self.config.flush.late_interval,
                 out_of_order_ms: self.out_of_order_ms(),
                 pressure_bytes: config.head.max_memory_bytes.0 / 4 * 3,

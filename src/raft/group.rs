@@ -24,7 +24,7 @@ use openraft::metrics::{RaftDataMetrics, RaftServerMetrics};
 use openraft::raft::TransferLeaderRequest;
 use openraft::{LinearizerOption, ReadPolicy};
 use parking_lot::Mutex;
-use tokio::sync::{RwLock, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::context::LogContext;
 use crate::error::RaftError;
@@ -91,8 +91,6 @@ pub(crate) struct GroupInner {
     pub(crate) acknowledged: Mutex<Option<(Vote, Option<LogId>)>>,
     /// Whether a task is retrying a leadership transfer.
     pub(crate) is_transferring: AtomicBool,
-    /// Held for reading by each caller that has triggered a snapshot.
-    pub(crate) snapshots: RwLock<()>,
 }
 
 pub(crate) type ReadIndexResult = Result<u64, RaftError>;
@@ -351,7 +349,6 @@ impl Group {
     pub(crate) async fn snapshot(&self) -> Result<u64, RaftError> {
         let raft = &self.inner.raft;
         let Some(target) = self.inner.applied.index() else { return Ok(0) };
-        let _running = self.inner.snapshots.read().await;
         loop {
             raft.trigger().snapshot().await.map_err(|e| self.fatal(&e))?;
             let covered = |m: &openraft::RaftMetrics<TypeConfig>| m.snapshot.filter(|s| s.index() >= target);
@@ -361,11 +358,6 @@ impl Group {
             }
             self.check_running()?;
         }
-    }
-
-    /// Waits until the snapshots that this replica has begun are written.
-    pub async fn wait_for_snapshots(&self) {
-        drop(self.inner.snapshots.write().await);
     }
 
     /// Lowers `upto` to retain the entries needed by replicas that are receiving a snapshot.

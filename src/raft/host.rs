@@ -240,7 +240,6 @@ impl Host {
                     vote_requests: AtomicU64::new(0),
                     timers_enabled: AtomicBool::new(true),
                     is_transferring: AtomicBool::new(false),
-                    snapshots: Default::default(),
                     router: inner.router.clone(),
                     inflight: inner.inflight.clone(),
                     inflight_limit: inner.options.inflight_bytes,

@@ -336,7 +336,7 @@ async fn rebuild(
     }
 }
 
-fn take_windows(ShardState { head, ledger }: &mut ShardState) -> BTreeMap<TenantId, Windows> {
+fn take_windows(ShardState { head, ledger, .. }: &mut ShardState) -> BTreeMap<TenantId, Windows> {
     let mut closed = Vec::from_iter(ledger.closed.iter().map(|window| (window.start, window.generation)));
     closed.extend(head.windows().iter().filter_map(|window| Some((window.start, head.close(window.start)?))));
     let mut windows = BTreeMap::<TenantId, Windows>::new();

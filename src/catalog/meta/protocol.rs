@@ -70,6 +70,9 @@ pub const ALERTMANAGER_OBJECTS: u32 = 15;
 /// Nodes announce their zone with their scrape jobs, and a target is scraped from its own zone.
 pub const SCRAPES_BY_ZONE: u32 = 15;
 
+/// A shard drops a flushed window in steps, each for a range of its series.
+pub const FLUSH_STEPS: u32 = 15;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

@@ -13,7 +13,7 @@
 //! 1. Propose `Close` for windows that are due, by age or because of memory pressure.
 //! 2. Build one block per tenant and upload it.
 //! 3. Commit the blocks through meta. A commit for thousands of tenants is split into *pieces*, one entry each.
-//! 4. Propose `Flushed`, which makes every replica drop the window.
+//! 4. Propose `Flushed`, which makes every replica drop the window. A large shard does that in steps.
 //!
 //! *Invariants:*
 //! - Every step can be repeated. Blocks are named by (epoch, shard, window, sequence) and their contents, and the
@@ -40,12 +40,12 @@ use super::pressure::{HeadMemory, largest_windows};
 use super::trash;
 use crate::IngestError;
 use crate::metrics::Metrics;
-use crate::shard::entry::{flushed_entry, seal_entry};
+use crate::shard::entry::{flushed_step_entry, seal_entry};
 use crate::shard::ingester::Shard;
-use crate::shard::machine::{ClosedWindow, LockedShard};
+use crate::shard::machine::{ClosedWindow, LockedShard, complete_capture, is_capturing};
 use crate::shard::registry::Shards;
 use metrolith_catalog::meta::upgrade::{directory_for, schema_for};
-use metrolith_catalog::meta::{self, Command, Commit, MetaReply, Refusal, Views, shard_of_group};
+use metrolith_catalog::meta::{self, Command, Commit, MetaReply, Refusal, Views, protocol, shard_of_group};
 use metrolith_catalog::store::Bucket;
 use metrolith_catalog::store::catalog::actions::TableSchema;
 use metrolith_catalog::store::layout::flush_app_id;
@@ -63,9 +63,6 @@ const PRESSURE_CLOSE_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for committing a `Seal`, `Close` or `Flushed` entry, so that a shard without a majority does not block the
 /// others. A later pass proposes the entry again.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long such an entry waits for a snapshot of its shard. One of a million series takes a few seconds.
-const MAX_SNAPSHOT_WAIT: Duration = Duration::from_secs(15);
 
 /// Above this many windows in a head, every pass closes late windows, to stay clear of the head's window limit.
 const MANY_WINDOWS: usize = 256;
@@ -94,6 +91,8 @@ pub struct FlushOptions {
     pub pressure_bytes: u64,
     /// The size of the pieces into which a commit is split.
     pub commit_piece_bytes: usize,
+    /// The number of series that drop a flushed window with one entry.
+    pub step_series: usize,
 }
 
 impl FlushOptions {
@@ -375,7 +374,16 @@ impl Flusher {
         versions: &BTreeMap<TenantId, u64>,
     ) -> Result<(), IngestError> {
         let tables: Vec<(String, u64)> = versions.iter().map(|(t, v)| (t.as_str().to_owned(), *v)).collect();
-        shard.propose_flush_step(flushed_entry(window.sequence, &tables)).await?;
+        // Only a head that carries exemplars may list a window without samples, as it does before the last step.
+        let has_steps =
+            self.views.current().protocol_level() >= protocol::FLUSH_STEPS && shard.upgrade_entry().is_none();
+        let step_series = if has_steps { self.options.step_series } else { usize::MAX };
+        let mut first = Head::ALL_IDS.start;
+        while first < Head::ALL_IDS.end {
+            let ids = shard.state.lock_read().head.id_range(first, step_series);
+            first = ids.end;
+            shard.propose_flush_step(flushed_step_entry(window.sequence, &tables, ids)).await?;
+        }
         crash::point("flush-noted");
         Ok(())
     }
@@ -442,11 +450,19 @@ impl Flusher {
 
 impl Shard {
     pub(super) async fn propose_flush_step(&self, entry: Bytes) -> Result<(), IngestError> {
-        // A step that meets a snapshot has the rest of it encoded at once, while the shard's writes wait. That is still
-        // better than no flush, if the snapshot is stuck.
-        let _ = tokio::time::timeout(MAX_SNAPSHOT_WAIT, self.group.wait_for_snapshots()).await;
+        self.complete_capture().await?;
         let result = tokio::time::timeout(PROPOSAL_TIMEOUT, self.group.propose(entry)).await;
         result.map_err(|_| self.group.unavailable("timed out committing a flush step"))??;
+        Ok(())
+    }
+
+    /// Call it before proposing an entry that changes many series. Applying that would otherwise have to encode the
+    /// rest of a running snapshot, while the shard's writes wait.
+    pub(crate) async fn complete_capture(&self) -> Result<(), IngestError> {
+        if is_capturing(&self.state) {
+            let state = Arc::clone(&self.state);
+            work::offload(async move { complete_capture(&state) }).await.map_err(|_| IngestError::Stopping)?;
+        }
         Ok(())
     }
 
@@ -485,6 +501,7 @@ mod tests {
                 late_interval: Duration::from_secs(300),
                 out_of_order_ms: wait * MINUTE,
                 pressure_bytes: 0,
+                step_series: 1,
             };
             assert_eq!([false, true].map(|late| options.is_due(0, age * MINUTE, late)), due, "{wait} {age}");
         }

@@ -8,6 +8,8 @@
 //!
 //! *Not here:* resolving labels to ids (`ingest::shard::ingester`), applying (`ingest::shard::machine`).
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::drop::DropSamples;
@@ -16,6 +18,7 @@ use metrolith_model::codec::{
 };
 use metrolith_model::histogram::codec::{put_histogram, read_histogram};
 use metrolith_model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
+use metrolith_storage::head::Head;
 
 pub use super::row_kind::RowKind;
 
@@ -23,7 +26,7 @@ pub(super) const VERSION: u8 = 1;
 const APPEND: u8 = 1;
 const CLOSE: u8 = 2;
 const FLUSHED: u8 = 3;
-const SEAL: u8 = 4;
+pub(super) const SEAL: u8 = 4;
 const DROP: u8 = 5;
 const CARRY_EXEMPLARS: u8 = 6;
 pub(super) const ADOPT_TOTALS: u8 = 7;
@@ -39,6 +42,7 @@ pub(super) const ADOPT_METADATA: u8 = 16;
 pub(super) const CLOSE_HISTORY: u8 = 17;
 pub(super) const SPLIT: u8 = 18;
 pub(super) const RELEASE: u8 = 19;
+const FLUSHED_STEP: u8 = 20;
 
 /// The entry from which on a head carries exemplars (`head::carriers`). It has nothing to decode, and no [`Command`].
 pub(super) const CARRY_EXEMPLARS_ENTRY: &[u8] = &[VERSION, CARRY_EXEMPLARS];
@@ -239,7 +243,16 @@ pub fn close_entry(window_start: i64) -> Bytes {
 /// The entry that marks all windows closed up to `sequence` as flushed. `tables` lists the catalog version that holds
 /// them, by tenant. With `sequence` 0, the entry marks no window and only records the versions.
 pub fn flushed_entry(sequence: u64, tables: &[(String, u64)]) -> Bytes {
+    flushed_step_entry(sequence, tables, Head::ALL_IDS)
+}
+
+/// Like [`flushed_entry`], but only the series with these ids drop their samples (`format.md`).
+pub(crate) fn flushed_step_entry(sequence: u64, tables: &[(String, u64)], ids: Range<u32>) -> Bytes {
     let mut out = vec![VERSION, FLUSHED];
+    if ids != Head::ALL_IDS {
+        out[1] = FLUSHED_STEP;
+        [ids.start, ids.end].into_iter().for_each(|id| put_varint(&mut out, id.into()));
+    }
     put_varint(&mut out, sequence);
     put_varint(&mut out, tables.len() as u64);
     for (tenant, version) in tables {
@@ -277,6 +290,8 @@ pub enum Command<'a> {
         sequence: u64,
         /// Catalog version by tenant.
         tables: Vec<(String, u64)>,
+        /// The series that drop the windows with this entry.
+        ids: Range<u32>,
     },
     /// Stop accepting samples.
     Seal,
@@ -297,11 +312,14 @@ impl<'a> Command<'a> {
                 Ok(Self::Append(sections))
             }
             CLOSE => Ok(Self::Close { window_start: r.zigzag("window start")? }),
-            FLUSHED => {
+            kind @ (FLUSHED | FLUSHED_STEP) => {
+                let mut id = || u32::try_from(r.varint("series id")?).map_err(|_| r.malformed("series id"));
+                let ids = if kind == FLUSHED { Head::ALL_IDS } else { id()?..id()? };
                 let sequence = r.varint("flush sequence")?;
                 let n = r.count("table count")?;
                 let table = |r: &mut ByteReader<'a>| Ok((r.str("tenant")?.to_owned(), r.varint("version")?));
-                Ok(Self::Flushed { sequence, tables: (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()? })
+                let tables = (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()?;
+                Ok(Self::Flushed { sequence, tables, ids })
             }
             SEAL => Ok(Self::Seal),
             DROP | DROP_TO_TRASH => DropSamples::decode(&mut r).map(Self::Drop),

@@ -10,21 +10,23 @@
 //! *Invariants:*
 //! - `apply` reads no clock and no configuration.
 //! - Windows get their flush sequence when they are closed, in log order. `Flushed(n)` means that the table holds
-//!   everything closed up to `n`.
+//!   everything closed up to `n`. A large shard gets it in steps, each for a range of its series.
 //! - Head and ledger are consistent with each other while a reader holds the lock.
 //!
 //! *Not here:* proposing (`ingest::shard::ingester`), writing blocks (`ingest::flush::flusher`), consensus (`raft`).
 
+mod ends;
 mod ledger;
 mod salvage;
 mod snapshots;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
-use std::sync::Arc;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use prost::Message;
 
 use super::drop::{DropSamples, decode_saved, fills_trash};
@@ -44,11 +46,14 @@ use metrolith_model::turns;
 use metrolith_model::{SeriesId, ShardKey, TenantId};
 use metrolith_raft::{SnapshotWriter, StateMachine};
 use metrolith_storage::head::messages::{Queues, Record};
-use metrolith_storage::head::{DeltaSection, Head, LateSamples, SharedHead, Verdict};
+use metrolith_storage::head::{Capture, DeltaSection, Head, LateSamples, SharedHead, Verdict};
 
 pub use ledger::{AppliedDelete, ClosedWindow, Ledger};
 pub use salvage::SalvagedShard;
-use snapshots::RunningCapture;
+pub(crate) use snapshots::{complete_capture, is_capturing};
+
+/// Writes wait while an entry drops the chunks of so many series or retires them, for 2 to 20 ms.
+pub const STEP_SERIES: usize = 1 << 15;
 
 /// An id that no series has.
 const NO_SERIES: SeriesId = SeriesId(u32::MAX);
@@ -56,6 +61,8 @@ const NO_SERIES: SeriesId = SeriesId(u32::MAX);
 pub struct ShardState {
     pub head: Head,
     pub ledger: Ledger,
+    /// That of the snapshot which is being written. Its writer owns it.
+    capture: Weak<Mutex<Capture>>,
 }
 
 /// A shard's state, shared by the one writer (apply) and many readers. Tasks lock it as a `LongLock`.
@@ -82,13 +89,12 @@ pub struct ShardMachine {
     state: SharedShard,
     /// The node's series counts. They include this replica's series until the shard is sealed or the machine dropped.
     budgets: SeriesBudgets,
-    capture: RunningCapture,
 }
 
 impl ShardMachine {
     /// `state` must be empty, and is shared with readers. The machine counts its series in `budgets`.
     pub fn new(state: SharedShard, budgets: SeriesBudgets) -> Self {
-        Self { state, budgets, capture: RunningCapture::default() }
+        Self { state, budgets }
     }
 }
 
@@ -101,7 +107,7 @@ impl Drop for ShardMachine {
 
 impl StateMachine for ShardMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
-        self.capture.precede(&self.state, entry);
+        snapshots::precede(&self.state, entry);
         if entry[..] == *CARRY_EXEMPLARS_ENTRY {
             self.state.lock_write().head.start_carrying_exemplars();
             return Bytes::new();
@@ -133,8 +139,11 @@ impl StateMachine for ShardMachine {
                 }
                 let command = Command::decode(entry)?;
                 let apply = || self.state.lock_write().apply_command((index, &entry[..]), &command, &self.budgets);
-                // The other commands visit every series.
-                if matches!(command, Command::Append(_)) { apply() } else { long_work::run(apply) }
+                match command {
+                    Command::Append(_) => apply(),
+                    Command::Close { .. } => long_work::run(|| apply().inspect(|_| ends::remember(&self.state))),
+                    _ => long_work::run(apply),
+                }
             }
         });
         // The entry passed its CRC, so a malformed one means that an incompatible program wrote the log.
@@ -143,11 +152,11 @@ impl StateMachine for ShardMachine {
     }
 
     fn snapshot(&mut self) -> io::Result<SnapshotWriter> {
-        Ok(self.capture.begin(&self.state))
+        Ok(snapshots::begin(&self.state))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.capture.complete(&self.state);
+        complete_capture(&self.state);
         let mut len = [0; 4];
         from.read_exact(&mut len)?;
         let mut ledger = Vec::new();
@@ -158,7 +167,7 @@ impl StateMachine for ShardMachine {
         head.outbox.queues = Queues::decode(queues)?;
         head.mark_restored(ledger.last_sequence);
         let mut state = self.state.lock_write();
-        let old = std::mem::replace(&mut *state, ShardState { head, ledger });
+        let old = std::mem::replace(&mut *state, ShardState { ledger, ..ShardState::new(head) });
         // Add before subtracting: a brief overcount is safe, but an undercount could exceed a limit.
         state.counted_series().iter().for_each(|(tenant, n)| self.budgets.of(tenant).add(*n));
         old.counted_series().iter().for_each(|(tenant, n)| self.budgets.of(tenant).record_retired(*n));
@@ -170,7 +179,7 @@ impl StateMachine for ShardMachine {
 
 impl ShardState {
     pub fn new(head: Head) -> Self {
-        Self { head, ledger: Ledger::default() }
+        Self { head, ledger: Ledger::default(), capture: Weak::new() }
     }
 
     fn apply_command(
@@ -190,8 +199,8 @@ impl ShardState {
                 self.close(*window_start);
                 Ok(Bytes::new())
             }
-            Command::Flushed { sequence, tables } => {
-                self.apply_flushed(*sequence, tables, budgets);
+            Command::Flushed { sequence, tables, ids } => {
+                self.apply_flushed(*sequence, tables, ids.clone(), budgets);
                 Ok(Bytes::new())
             }
             Command::Seal => {
@@ -395,17 +404,18 @@ impl ShardState {
             self.ledger.last_sequence += 1;
             let sequence = self.ledger.last_sequence;
             self.ledger.closed.push(ClosedWindow { sequence, start: window_start, generation });
-            self.head.remember_ends(sequence, window_start, generation);
         }
     }
 
-    fn apply_flushed(&mut self, sequence: u64, tables: &[(String, u64)], budgets: &SeriesBudgets) {
+    fn apply_flushed(&mut self, sequence: u64, tables: &[(String, u64)], ids: Range<u32>, budgets: &SeriesBudgets) {
         let before = self.counted_series();
         let count = self.ledger.closed.iter().take_while(|window| window.sequence <= sequence).count();
-        let flushed = Vec::from_iter(self.ledger.closed.drain(..count));
-        for windows in flushed.chunk_by(|a, b| a.sequence == b.sequence) {
+        for windows in self.ledger.closed[..count].chunk_by(|a, b| a.sequence == b.sequence) {
             self.ledger.flushed = self.ledger.flushed.max(windows[0].sequence);
-            self.head.mark_all_flushed(&Vec::from_iter(windows.iter().map(|w| (w.start, w.generation))));
+            self.head.drop_flushed(&Vec::from_iter(windows.iter().map(|w| (w.start, w.generation))), ids.clone());
+        }
+        if ids.end == Head::ALL_IDS.end {
+            self.ledger.closed.drain(..count);
         }
         for (tenant, version) in tables {
             let newest = self.ledger.tables.entry(tenant.clone()).or_default();

@@ -362,19 +362,3 @@ async fn expendable_entries_wait_for_the_next_write_while_the_replica_is_alone()
     assert_eq!(journal.entries(), ["pulse", "pulse", "other", "pulse"]);
     host.shutdown().await;
 }
-
-#[tokio::test]
-async fn a_caller_can_wait_for_a_running_snapshot() {
-    let (host, group, _) = single_replica(&SimDisk::new(1), options(1)).await.unwrap();
-    let index = group.propose(payload(0)).await.unwrap().index;
-    assert!(futures::poll!(std::pin::pin!(group.wait_for_snapshots())).is_ready(), "none is running");
-    let mut snapshot = std::pin::pin!(group.snapshot());
-    assert!(futures::poll!(&mut snapshot).is_pending());
-    let covered_after_wait = async {
-        group.wait_for_snapshots().await;
-        group.stored_snapshot().await.unwrap().map(|stored| stored.last.index)
-    };
-    let (covered, taken) = tokio::join!(covered_after_wait, snapshot);
-    assert_eq!((covered, taken.unwrap()), (Some(index), index));
-    host.shutdown().await;
-}

@@ -12,8 +12,8 @@ const SLOTS_PER_PAGE: usize = 512;
 const IDS_PER_PAGE: usize = 1024;
 /// Also the maximum number of labels of a series, which must fit in one page.
 pub(super) const PAIRS_PER_PAGE: usize = 1 << 14;
-/// A walk over all series prefetches chunks so many slots ahead, and their lists twice as many.
-const PREFETCH_DISTANCE: u32 = 8;
+/// A walk prefetches chunks so many series ahead, their lists twice as many, and the series three times as many.
+const PREFETCH_DISTANCE: usize = 8;
 const NO_SLOT: u32 = u32::MAX;
 
 /// Stores series, indexed by slot.
@@ -70,15 +70,17 @@ impl Slab {
         slots.filter_map(|(slot, series)| series.as_mut().map(|s| (slot as u32, s)))
     }
 
-    /// Like [`Slab::iter_mut`], for work that reads the headers of sealed chunks. Their cache misses overlap.
-    pub(super) fn for_each_with_chunks(&mut self, mut visit: impl FnMut(u32, &mut MemSeries)) {
-        for slot in 0..(self.pages.len() * SLOTS_PER_PAGE) as u32 {
-            self.get(slot + 2 * PREFETCH_DISTANCE).inspect(|later| prefetch(later.sealed.as_slice()));
-            for sealed in self.get(slot + PREFETCH_DISTANCE).map_or(&[][..], |later| &later.sealed) {
+    /// Visits some series, for work that reads the headers of sealed chunks. Their cache misses overlap.
+    pub(super) fn for_each_with_chunks(&mut self, slots: &[u32], mut visit: impl FnMut(u32, &mut MemSeries)) {
+        for (at, slot) in slots.iter().enumerate() {
+            let ahead = |steps: usize| slots.get(at + steps * PREFETCH_DISTANCE).copied().unwrap_or(NO_SLOT);
+            self.prefetch(ahead(3));
+            self.get(ahead(2)).inspect(|later| prefetch(later.sealed.as_slice()));
+            for sealed in self.get(ahead(1)).map_or(&[][..], |later| &later.sealed) {
                 sealed.chunk.prefetch_header();
             }
-            if let Some(series) = self.get_mut(slot) {
-                visit(slot, series);
+            if let Some(series) = self.get_mut(*slot) {
+                visit(*slot, series);
             }
         }
     }
@@ -118,6 +120,14 @@ impl IdMap {
         let page = self.pages.get(id as usize / IDS_PER_PAGE)?.as_ref()?;
         let slot = page.slots[id as usize % IDS_PER_PAGE];
         (slot != NO_SLOT).then_some(slot)
+    }
+
+    /// The ids from `first` on, ascending, with their slots.
+    pub(super) fn iter_from(&self, first: u32) -> impl Iterator<Item = (u32, u32)> {
+        let pages = self.pages.iter().enumerate().skip(first as usize / IDS_PER_PAGE);
+        let live_pages = pages.filter_map(|(number, page)| Some((number * IDS_PER_PAGE, page.as_ref()?)));
+        let entries = live_pages.flat_map(|(first_id, page)| (first_id..).map(|id| id as u32).zip(&page.slots));
+        entries.map(|(id, slot)| (id, *slot)).filter(move |(id, slot)| *id >= first && *slot != NO_SLOT)
     }
 
     pub(super) fn insert(&mut self, id: u32, slot: u32) {

@@ -162,23 +162,27 @@ impl SeriesLookup {
         self.table[position] = TableEntry { tag, record: record as u32 };
     }
 
-    /// Removes the series that no longer exist. Reading all records in order is faster than finding many by their hash.
-    /// Drops the records of removed series, if they are more than a quarter.
-    pub(super) fn retain(&mut self, exists: impl Fn(u32) -> bool) {
-        for record in self.records.iter_mut().filter(|record| record.id != NONE && !exists(record.id)) {
-            record.id = NONE;
+    pub(super) fn remove(&mut self, hash: u64, id: u32) {
+        if let Some(record) = self.find(self.tag(hash), |record| record.id == id) {
+            self.records[record].id = NONE;
             self.removed += 1;
         }
+    }
+
+    /// Drops the records of removed series, if they are more than a quarter.
+    pub(super) fn shrink(&mut self) {
         if 4 * self.removed > self.records.len() {
             self.rebuild();
             self.records.shrink_to_fit();
         }
     }
 
-    /// Drops the records of removed series, and builds a table that is half full.
+    /// Drops the records of removed series, and builds a table that is about half full.
     fn rebuild(&mut self) {
         self.records.retain(|record| record.id != NONE);
-        (self.removed, self.table) = (0, vec![VACANT; 2 * self.records.len() + 4]);
+        // A tenant's shards grow alike. With equal tables they would all rebuild at once, and a write would wait for all.
+        let stagger = self.records.len() * (self.seed % 64) as usize / 256;
+        (self.removed, self.table) = (0, vec![VACANT; 2 * self.records.len() + 4 - stagger]);
         (0..self.records.len()).for_each(|record| self.add_entry(record));
     }
 
@@ -188,7 +192,7 @@ impl SeriesLookup {
 }
 
 /// 2⁶⁴ divided by the golden ratio. Multiplying by it spreads a number over all bits.
-const GOLDEN_RATIO: u64 = 0x9E37_79B9_7F4A_7C15;
+pub(super) const GOLDEN_RATIO: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// The fingerprint of a label set of the tenant with this index.
 #[inline]
@@ -213,8 +217,22 @@ mod tests {
         assert_eq!(find(&table, 0), [Some(1), Some(2), None]);
         assert_eq!(find(&table, 1), [None; 3], "another tenant");
         assert_eq!(table.find_exact(42, |id| id == 2), Some(2));
-        table.retain(|id| id != 1);
+        table.remove(42, 1);
         assert_eq!(find(&table, 0), [None, Some(2), None]);
+    }
+
+    #[test]
+    fn heads_that_grow_alike_rebuild_their_tables_at_different_sizes() {
+        let [first, second] = [7, 40].map(|seed| {
+            let mut table = SeriesLookup::new(seed);
+            let mut rebuilds = |id: &u32| {
+                let before = table.table.len();
+                table.insert(0, &SeriesKey::new((*id).into(), ""), *id);
+                table.table.len() > before
+            };
+            Vec::from_iter((0..20_000).filter(&mut rebuilds).filter(|id| *id > 1000))
+        });
+        assert!(!first.is_empty() && first.iter().all(|size| !second.contains(size)), "{first:?} {second:?}");
     }
 
     #[test]
@@ -227,7 +245,8 @@ mod tests {
             for step in 0..300 {
                 let series = (random(!step) % u64::from(count)) as u32;
                 if let Some(id) = ids.remove(&series) {
-                    table.retain(|other| other != id);
+                    table.remove(key(series).hash, id);
+                    table.shrink();
                 } else {
                     table.insert(0, &key(series), step);
                     ids.insert(series, step);

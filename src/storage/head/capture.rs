@@ -4,7 +4,7 @@
 //! 1. [`Capture::begin`] copies all but the series, and notes their ids.
 //! 2. Each slice encodes one section of series.
 //! 3. Before an append changes a series that no slice has reached, [`Capture::preserve`] sets its samples aside.
-//! 4. Before any other change, [`Capture::complete`] encodes all that is left. Repacking changes no sample, and needs
+//! 4. Before any other change, [`Capture::advance`] encodes all that is left. Repacking changes no sample, and needs
 //!    neither.
 //!
 //! *Invariants:* the sections hold the head as it was at the beginning.
@@ -66,12 +66,12 @@ impl Capture {
         }
     }
 
-    /// Afterwards the capture no longer depends on the head.
-    #[inline]
-    pub fn complete(&mut self, head: &Head) {
-        while !self.pending.is_empty() {
+    /// Encodes a slice, and keeps it for [`Self::next_slice`]. Returns `false` if the capture no longer needs the head.
+    pub fn advance(&mut self, head: &Head) -> bool {
+        if !self.pending.is_empty() {
             self.encode_section(head);
         }
+        !self.pending.is_empty()
     }
 
     /// The next sections; `None` after the last.

@@ -10,6 +10,7 @@ use roaring::RoaringBitmap;
 
 use super::core::Head;
 use super::exemplars::ExemplarEntry;
+use super::flush::Generations;
 use super::ooo::OooBuffer;
 use super::reader::HeadReader;
 use super::series::MemSeries;
@@ -64,7 +65,8 @@ impl Head {
             let carriers = self.carried_exemplars().map(|entry| entry.carrier()).collect();
             self.windows.remove_empty(&carriers);
         }
-        self.retire(&empty_slots);
+        self.retire(&empty_slots, &Generations::default());
+        self.shrink();
     }
 }
 

@@ -5,17 +5,21 @@
 //!
 //! *Not here:* reading the ends from a block, and what they save (`query::lookups::series_ends`).
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::core::Head;
+use super::reader::SharedHead;
+use super::series::MemSeries;
 use metrolith_model::TimeRange;
-use metrolith_model::time::WINDOW_MS;
 
 /// Enough for the milliseconds of a window. The other bits of a key are the low bits of the series' hash.
 const TIME_BITS: u32 = 24;
 const MAX_TIME: u64 = (1 << TIME_BITS) - 1;
 /// A head of three hours has two windows, which may be flushed together.
 const REMEMBERED_FLUSHES: usize = 2;
+/// Reading the ends of so many series takes under a millisecond.
+const SLICE_SERIES: usize = 4096;
 
 #[derive(Debug)]
 pub struct SeriesEnds {
@@ -76,23 +80,43 @@ impl SeriesEnds {
     }
 }
 
+impl MemSeries {
+    /// The last timestamp in a closed generation of the window `range`.
+    fn end_in(&self, range: TimeRange, generation: u32) -> Option<i64> {
+        let newest = self.floats.last_t();
+        if self.is_closed && self.generation == generation && range.contains(newest) {
+            return Some(newest);
+        }
+        let chunks = self.sealed.iter().filter(|sealed| sealed.overlaps(range, generation));
+        chunks.map(|sealed| sealed.chunk.last_t()).max()
+    }
+}
+
 impl Head {
-    /// Remembers the ends of a generation that has just been closed for the flush `sequence`. O(series).
-    pub fn remember_ends(&mut self, sequence: u64, window_start: i64, generation: u32) {
-        let range = TimeRange::new(window_start, window_start.saturating_add(WINDOW_MS - 1));
-        let mut ends = Vec::with_capacity(self.series);
-        self.slab.for_each_with_chunks(|_, series| {
-            let newest = series.floats.last_t();
-            let end = if series.is_closed && series.generation == generation && range.contains(newest) {
-                Some(newest)
-            } else {
-                let chunks = series.sealed.iter().filter(|sealed| sealed.overlaps(range, generation));
-                chunks.map(|sealed| sealed.chunk.last_t()).max()
-            };
-            ends.extend(end.map(|end| (series.hash, end)));
-        });
-        self.flush_ends.truncate(REMEMBERED_FLUSHES - 1);
-        self.flush_ends.insert(0, (sequence, Arc::new(SeriesEnds::new(range, ends))));
+    /// The input of [`SeriesEnds::new`] for a closed generation of the window `range`. Yields to writers, so it lacks
+    /// what is deleted or flushed meanwhile.
+    pub fn collect_ends(shared: &mut dyn SharedHead, range: TimeRange, generation: u32) -> Vec<(u64, i64)> {
+        let (mut ends, mut first) = (Vec::with_capacity(shared.head().series), 0);
+        // Later series have no samples of the generation.
+        let next_id = shared.head().next_id;
+        while first < next_id {
+            let head = shared.head();
+            let slice = head.ids.iter_from(first).take(SLICE_SERIES);
+            first = next_id;
+            for (id, series) in slice.filter_map(|(id, slot)| Some((id, head.slab.get(slot)?))) {
+                ends.extend(series.end_in(range, generation).map(|end| (series.hash, end)));
+                first = id + 1;
+            }
+            shared.pause();
+        }
+        ends
+    }
+
+    /// Remembers the ends of the flush `sequence`, unless it is older than those that the head remembers.
+    pub fn remember_ends(&mut self, sequence: u64, ends: SeriesEnds) {
+        self.flush_ends.push((sequence, Arc::new(ends)));
+        self.flush_ends.sort_by_key(|(sequence, _)| Reverse(*sequence));
+        self.flush_ends.truncate(REMEMBERED_FLUSHES);
     }
 
     /// The ends of the series of all tenants in a recent flush.
@@ -107,7 +131,7 @@ impl Head {
 mod tests {
     use super::*;
     use metrolith_env::{Rng, SeededRng};
-    use metrolith_model::time::DAY_MS;
+    use metrolith_model::time::{DAY_MS, WINDOW_MS};
 
     #[test]
     fn a_series_reaches_its_last_sample_and_hardly_further() {

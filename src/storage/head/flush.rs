@@ -4,11 +4,12 @@
 //!
 //! *Invariants:* only a delete changes the samples of a closed generation. Dropping a generation does not affect chunks
 //! that readers hold. A flush *retires* (removes from the head) every series that has nothing left to flush.
-//! Closing and dropping stop the shard's writes while they visit every series, so they copy and allocate nothing for
-//! a series of plain floats.
+//! The shard's writes wait during each call. So a close only marks a series of plain floats, and a large head drops a
+//! generation in steps, by ranges of series ids. Between the steps it is consistent, and still lists the generation.
 //!
 //! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard::machine`).
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use roaring::RoaringBitmap;
@@ -28,7 +29,8 @@ use metrolith_model::chunk::Chunk;
 const SPARE_CHUNKS: usize = 2;
 
 /// Window numbers with their generations, sorted.
-struct Generations(Vec<(i32, u32)>);
+#[derive(Default)]
+pub(super) struct Generations(Vec<(i32, u32)>);
 
 impl Generations {
     fn of(windows: &[(i64, u32)]) -> Self {
@@ -37,12 +39,20 @@ impl Generations {
         Self(all)
     }
 
+    fn position(&self, window: i32, generation: u32) -> Option<usize> {
+        self.0.binary_search(&(window, generation)).ok()
+    }
+
+    fn position_of_chunk(&self, sealed: &HeadChunk) -> Option<usize> {
+        self.position(window_of(sealed.chunk.first_t())?, sealed.generation)
+    }
+
     fn has(&self, window: i32, generation: u32) -> bool {
-        self.0.binary_search(&(window, generation)).is_ok()
+        self.position(window, generation).is_some()
     }
 
     fn has_chunk(&self, sealed: &HeadChunk) -> bool {
-        window_of(sealed.chunk.first_t()).is_some_and(|window| self.has(window, sealed.generation))
+        self.position_of_chunk(sealed).is_some()
     }
 }
 
@@ -63,11 +73,18 @@ impl MemSeries {
         out
     }
 
-    /// Drops the chunks of some closed generations. A short list of chunks keeps its room for the next ones.
-    fn drop_generations(&mut self, generations: &Generations) {
-        self.sealed.retain(|sealed| !generations.has_chunk(sealed));
+    /// Drops the chunks of some closed generations, and adds their samples to the count of each in `dropped`.
+    fn drop_generations(&mut self, generations: &Generations, dropped: &mut [u64]) {
+        self.sealed.retain(|sealed| {
+            let position = generations.position_of_chunk(sealed);
+            position.inspect(|at| dropped[*at] += sealed.chunk.len() as u64).is_none()
+        });
+        // A short list keeps its room for the next chunks.
         self.sealed.shrink_to(self.sealed.len() + SPARE_CHUNKS);
-        if self.is_closed && generations.has(self.window, self.generation) {
+        if self.is_closed
+            && let Some(at) = generations.position(self.window, self.generation)
+        {
+            dropped[at] += self.floats.len() as u64;
             self.drop_closed_chunk();
         }
     }
@@ -103,6 +120,9 @@ impl MemSeries {
 }
 
 impl Head {
+    /// The ids of all series.
+    pub const ALL_IDS: Range<u32> = 0..u32::MAX;
+
     /// Closes the open generation of the window at `window_start` and returns its number, or `None` if none is open.
     /// Later samples for the window open the next generation. O(series).
     pub fn close(&mut self, window_start: i64) -> Option<u32> {
@@ -184,38 +204,53 @@ impl Head {
     /// Drops a closed generation and retires all empty series. Returns `false` if there is no such closed generation.
     /// O(series).
     pub fn mark_flushed(&mut self, window_start: i64, generation: u32) -> bool {
-        self.mark_all_flushed(&[(window_start, generation)])
+        self.drop_flushed(&[(window_start, generation)], Self::ALL_IDS)
     }
 
-    /// Like [`Head::mark_flushed`], for many windows at the cost of one.
-    pub fn mark_all_flushed(&mut self, windows: &[(i64, u32)]) -> bool {
+    /// The ids of the next `series` series from the id `first` on. The last range ends where [`Self::ALL_IDS`] does.
+    pub fn id_range(&self, first: u32, series: usize) -> Range<u32> {
+        first..self.ids.iter_from(first).nth(series).map_or(Self::ALL_IDS.end, |(id, _)| id)
+    }
+
+    /// Like [`Head::mark_flushed`], for many windows and the series with some ids. The ranges of one flush must come in
+    /// order and leave no gap, but may start over. The last one removes the generations.
+    pub fn drop_flushed(&mut self, windows: &[(i64, u32)], ids: Range<u32>) -> bool {
         let mut generations = Generations::of(windows);
-        generations.0.retain(|(window, generation)| self.windows.remove(*window, *generation));
+        generations.0.retain(|(window, generation)| self.windows.is_closed(*window, *generation));
         if generations.0.is_empty() {
             return false;
         }
-        let mut empty_slots = Vec::new();
-        self.slab.for_each_with_chunks(|slot, series| {
+        let in_range = self.ids.iter_from(ids.start).take_while(|(id, _)| *id < ids.end);
+        let slots = Vec::from_iter(in_range.map(|(_, slot)| slot));
+        let (mut dropped, mut empty_slots) = (vec![0; generations.0.len()], Vec::new());
+        self.slab.for_each_with_chunks(&slots, |slot, series| {
             let before = series.heap_bytes();
-            series.drop_generations(&generations);
+            series.drop_generations(&generations, &mut dropped);
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
             if series.is_empty() {
                 empty_slots.push(slot);
             }
         });
+        for ((window, generation), samples) in generations.0.iter().zip(dropped).filter(|(_, samples)| *samples > 0) {
+            self.windows.subtract(*window, *generation, samples);
+        }
         self.history.series = self.history.series.saturating_sub(empty_slots.len() as u64);
-        self.retire(&empty_slots);
+        self.retire(&empty_slots, &generations);
+        if ids.end == Self::ALL_IDS.end {
+            generations.0.iter().for_each(|(window, generation)| self.windows.remove(*window, *generation));
+            self.shrink();
+        }
         true
     }
 
-    /// Removes the series at these positions of the slab from the head and its indexes, unless they have carried
-    /// exemplars.
-    pub(super) fn retire(&mut self, slots: &[u32]) {
+    /// Removes the series at these positions of the slab from the head and its indexes, unless they have exemplars
+    /// that a generation other than the `flushed` ones carries.
+    pub(super) fn retire(&mut self, slots: &[u32], flushed: &Generations) {
         if slots.is_empty() {
             return;
         }
-        let with_exemplars: RoaringBitmap =
-            self.carried_exemplars().filter_map(|entry| self.ids.get(entry.series)).collect();
+        let unflushed = self.carried_exemplars().filter(|entry| flushed.0.binary_search(&entry.carrier()).is_err());
+        let with_exemplars: RoaringBitmap = unflushed.filter_map(|entry| self.ids.get(entry.series)).collect();
         // Readers release the lock between pieces of work. A new token tells them that the ids and positions of
         // label pairs may have changed meanwhile.
         self.layout_token = Arc::default();
@@ -231,18 +266,17 @@ impl Head {
                 idle_minutes,
             );
             self.ids.remove(series.id);
+            self.by_labels.remove(series.hash, series.id);
             self.to_repack.remove(&series.id);
             let list = self.labels.get(series.labels_at, series.label_count);
             per_tenant[series.tenant as usize].add(&self.tenants[series.tenant as usize].index, series.id, list);
             self.labels.release(series.label_count);
             self.series -= 1;
         }
-        self.by_labels.retain(|id| self.ids.get(id).is_some());
         for (tenant, removal) in self.tenants.iter_mut().zip(per_tenant).filter(|(_, removal)| !removal.is_empty()) {
             let ids = tenant.index.remove_series(removal);
             tenant.exemplars.retain(|entry| !ids.contains(entry.series));
             tenant.activity.finish_retiring();
         }
-        self.shrink();
     }
 }

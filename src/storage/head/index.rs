@@ -13,6 +13,7 @@ use hashbrown::HashTable;
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::by_labels::GOLDEN_RATIO;
 use super::postings::{Postings, push_id};
 use super::reader::ITEMS_PER_SLICE;
 use metrolith_model::labels::{LabelIter, push_canonical};
@@ -58,7 +59,8 @@ pub(super) struct InvertedIndex {
     pairs: Vec<InternedPair>,
     /// Ids of removed pairs, for reuse.
     free: Vec<u32>,
-    by_pair: HashTable<u32>,
+    /// Ids with their [`pair_hash`], so that the table grows without a cache miss for each pair.
+    by_pair: HashTable<(u32, u32)>,
     /// All series of the tenant.
     pub(super) all: RoaringBitmap,
     /// Heap bytes of strings and postings (the latter estimated).
@@ -87,8 +89,13 @@ impl Removal {
     }
 }
 
-fn pair_hash(name: u32, value: &str) -> u64 {
-    xxh3_64_with_seed(value.as_bytes(), u64::from(name))
+fn pair_hash(name: u32, value: &str) -> u32 {
+    xxh3_64_with_seed(value.as_bytes(), u64::from(name)) as u32
+}
+
+/// A hash table uses both the lowest and the highest bits of a hash.
+fn widen(hash: u32) -> u64 {
+    u64::from(hash).wrapping_mul(GOLDEN_RATIO)
 }
 
 fn name_hash(name: &str) -> u64 {
@@ -147,11 +154,11 @@ impl InvertedIndex {
     }
 
     fn find_id(&self, name: u32, value: &str) -> Option<u32> {
-        let is_match = |id: &u32| {
+        let is_match = |(id, _): &(u32, u32)| {
             let pair = &self.pairs[*id as usize];
             pair.name == name && *pair.value == *value
         };
-        self.by_pair.find(pair_hash(name, value), is_match).copied()
+        self.by_pair.find(widen(pair_hash(name, value)), is_match).map(|(id, _)| *id)
     }
 
     /// Whether a label list equals a label set in canonical form.
@@ -233,9 +240,8 @@ impl InvertedIndex {
         lists.pairs.push(id);
         grow_by_an_eighth(&mut lists.initials);
         lists.initials.push(initials(value));
-        let pairs = &self.pairs;
-        let hash_of = |id: &u32| pair_hash(pairs[*id as usize].name, &pairs[*id as usize].value);
-        self.by_pair.insert_unique(pair_hash(name, value), id, hash_of);
+        let hash = pair_hash(name, value);
+        self.by_pair.insert_unique(widen(hash), (id, hash), |(_, hash)| widen(*hash));
         id
     }
 
@@ -299,7 +305,7 @@ impl InvertedIndex {
     fn remove_pair(&mut self, id: u32) {
         let pair = &mut self.pairs[id as usize];
         let (name, at, value) = (pair.name, pair.at, std::mem::take(&mut pair.value));
-        if let Ok(entry) = self.by_pair.find_entry(pair_hash(name, &value), |other| *other == id) {
+        if let Ok(entry) = self.by_pair.find_entry(widen(pair_hash(name, &value)), |(other, _)| *other == id) {
             entry.remove();
         }
         self.bytes -= text_bytes(value.len());
@@ -319,8 +325,6 @@ impl InvertedIndex {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        // Each hash bucket takes 4 bytes and one control byte; the capacity is 7/8 of the buckets.
-        let table = |t: &HashTable<u32>| t.capacity() * 8 / 7 * 5;
         self.bytes
             + self.pairs.capacity() * size_of::<InternedPair>()
             + self.free.capacity() * 4
@@ -329,8 +333,8 @@ impl InvertedIndex {
                 .iter()
                 .map(|n| size_of::<InternedName>() + n.pairs.capacity() * 12 + n.series.bitmap_bytes())
                 .sum::<usize>()
-            + table(&self.by_name)
-            + table(&self.by_pair)
+            + self.by_name.allocation_size()
+            + self.by_pair.allocation_size()
     }
 }
 

@@ -8,12 +8,15 @@
 //!
 //! *Not here:* retiring series (`flush`).
 
+use std::sync::Arc;
+
 use super::arena::{IdMap, LabelArena};
 use super::core::Head;
 
 impl Head {
-    /// Rebuilds the slab, label arena and indexes if they are mostly empty. The cost grows with the remaining series.
+    /// Rebuilds the slab, label arena and tables if they are mostly empty. The cost grows with the remaining series.
     pub(super) fn shrink(&mut self) {
+        self.by_labels.shrink();
         if self.slab.is_sparse() {
             self.compact_slab();
         }
@@ -33,6 +36,7 @@ impl Head {
 
     /// Copies the label lists of all series into a new arena, and compacts the index of each tenant marked in `sparse`.
     fn rebuild_labels(&mut self, sparse: &[bool]) {
+        self.layout_token = Arc::default();
         let tenants = self.tenants.iter_mut().zip(sparse);
         let new_ids = Vec::from_iter(tenants.map(|(tenant, sparse)| sparse.then(|| tenant.index.compact())));
         let (mut new_arena, mut list) = (LabelArena::default(), Vec::new());

@@ -37,7 +37,7 @@ pub struct WindowInfo {
     pub min_t: i64,
     /// Newest sample, milliseconds.
     pub max_t: i64,
-    /// 0 if the generation only carries exemplars.
+    /// 0 if the generation only carries exemplars, or a flush has nearly dropped it.
     pub samples: u64,
     /// Encoded size of the samples. An out-of-order sample counts as 16 bytes.
     pub bytes: u64,
@@ -126,6 +126,11 @@ impl HeadWindows {
         self.list.binary_search_by_key(&(start_of(number), generation), |w| (w.start, w.generation)).is_ok()
     }
 
+    pub(super) fn is_closed(&self, number: i32, generation: u32) -> bool {
+        let found = self.list.binary_search_by_key(&(start_of(number), generation), |w| (w.start, w.generation));
+        found.is_ok_and(|at| self.list[at].state == WindowState::Closed)
+    }
+
     /// Whether the head stays below the window limit after opening `more` windows.
     pub(super) fn has_capacity_for(&self, more: usize) -> bool {
         self.list.len() + more < MAX_WINDOWS
@@ -209,14 +214,8 @@ impl HeadWindows {
         Some(window.generation)
     }
 
-    /// Removes a closed generation. Returns `false` if there is none.
-    pub(super) fn remove(&mut self, number: i32, generation: u32) -> bool {
-        let is_match = |w: &WindowInfo| {
-            w.start == start_of(number) && w.generation == generation && w.state == WindowState::Closed
-        };
-        let Some(at) = self.list.iter().position(is_match) else { return false };
-        self.list.remove(at);
+    pub(super) fn remove(&mut self, number: i32, generation: u32) {
+        self.list.retain(|w| (w.start, w.generation) != (start_of(number), generation));
         self.last_used = 0;
-        true
     }
 }

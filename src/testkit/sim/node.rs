@@ -223,9 +223,10 @@ impl World {
         let config = self.config_of(id, port.incarnation);
         let mut components = Components::new(config, identity, service, bucket, metrics, &mut tasks);
         components.copy_backoff = COPIER_BACKOFF;
-        // Give each tenant a piece of its own, so that leaders die between the pieces of a commit.
+        // Give each tenant a piece of its own and each series a step, so that leaders die between them.
         if self.options.planted.is_none() {
             components.commit_piece_bytes = 1;
+            components.step_series = 1;
         }
         if let Some(clock) = cluster_clock {
             components.start_clock_sync(clock, &mut tasks);

@@ -86,6 +86,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
             out_of_order_ms: 0,
             pressure_bytes: u64::MAX,
             commit_piece_bytes: usize::MAX,
+            step_series: 1,
         },
         metrics: metrics.clone(),
         pass: tokio::sync::Mutex::default(),

@@ -66,7 +66,7 @@ fn control_entries_round_trip() {
     let entry = close_entry(-7_200_000);
     assert!(matches!(Command::decode(&entry), Ok(Command::Close { window_start: -7_200_000 })));
     let entry = flushed_entry(12, &[("a".into(), 3)]);
-    let Ok(Command::Flushed { sequence: 12, tables }) = Command::decode(&entry) else { panic!("not flushed") };
+    let Ok(Command::Flushed { sequence: 12, tables, .. }) = Command::decode(&entry) else { panic!("not flushed") };
     assert_eq!(tables, [("a".to_owned(), 3)]);
 }
 
@@ -146,6 +146,8 @@ fn reads_entries_of_the_previous_release() {
     assert!(matches!(Command::decode(&close), Ok(Command::Close { window_start: -7_200_000 })));
     let flushed = golden_entry("entry_flushed_1.bin", flushed_entry(12, &[("a".into(), 3)]));
     assert!(matches!(Command::decode(&flushed), Ok(Command::Flushed { sequence: 12, .. })));
+    let step = golden_entry("entry_flushed_step_15.bin", flushed_step_entry(12, &[("a".into(), 3)], 7..300));
+    assert!(matches!(Command::decode(&step), Ok(Command::Flushed { sequence: 12, ids, .. }) if ids == (7..300)));
     let seal = golden_entry("entry_seal_1.bin", seal_entry());
     assert!(matches!(Command::decode(&seal), Ok(Command::Seal)));
 }

@@ -25,9 +25,9 @@ pub struct ClosedWindow {
 pub struct Ledger {
     /// The last flush sequence assigned.
     pub last_sequence: u64,
-    /// Everything up to this sequence is in the table and no longer in the head.
+    /// Everything up to this sequence is in the table. The head may keep a part of it until it has left `closed`.
     pub flushed: u64,
-    /// Closed, not flushed; ascending sequence.
+    /// Closed, and not yet dropped by all series; ascending sequence.
     pub closed: Vec<ClosedWindow>,
     /// The minimum table version that readers of this shard must use, by tenant. Flushes, deletes, history and imports
     /// raise it.

@@ -3,7 +3,9 @@
 use metrolith_fixtures::golden::golden;
 
 use super::*;
-use crate::shard::entry::{SectionBuilder, append_entry, close_entry, flushed_entry, seal_entry};
+use crate::shard::entry::{
+    SectionBuilder, append_entry, close_entry, drop_entry, flushed_entry, flushed_step_entry, seal_entry,
+};
 use crate::shard::reply::read_append_reply;
 use crate::shard::split::split_entry;
 use metrolith_catalog::meta::split::Split;
@@ -127,6 +129,61 @@ fn a_flush_drops_the_window_and_retires_empty_series() {
     assert_eq!((state.read().ledger.flushed, state.read().ledger.tables[TENANT]), (1, 4));
     m.apply(7, &close_entry(WINDOW_MS));
     assert_eq!(state.read().ledger.closed, [ClosedWindow { sequence: 2, start: WINDOW_MS, generation: 1 }]);
+}
+
+#[test]
+fn readers_use_the_table_from_the_first_step_of_a_flush_and_the_last_one_ends_it() {
+    let (mut m, state) = machine();
+    m.apply(1, &Bytes::from_static(CARRY_EXEMPLARS_ENTRY));
+    append(&mut m, 2, Ok("a"), &[(0, 1.0)]);
+    append(&mut m, 3, Ok("b"), &[(0, 1.0)]);
+    m.apply(4, &close_entry(0));
+    let tables = [(TENANT.to_owned(), 4)];
+    // The series and the closed windows that are left.
+    for (ids, left) in [(0..2, (1, 1)), (0..2, (1, 1)), (2..3, (0, 1)), (3..u32::MAX, (0, 0))] {
+        m.apply(5, &flushed_step_entry(1, &tables, ids));
+        let snapshot = snapshot_of(&mut m);
+        m.restore(&mut &snapshot[..]).unwrap();
+        let ShardState { head, ledger, .. } = &*state.read();
+        assert_eq!((ledger.flushed, ledger.tables[TENANT]), (1, 4));
+        assert_eq!((budget_count(&m), ledger.closed.len()), left);
+        assert_eq!((head.series_count() as u64, head.windows().len()), left);
+    }
+}
+
+#[test]
+fn the_ends_of_a_window_are_not_remembered_once_it_has_lost_samples() {
+    let tenant = TenantId::new(TENANT).unwrap();
+    let delete = drop_entry(&DropSamples { tenant, from: 0, to: 1, cuts: vec![(TimeRange::all(), [1].into())] });
+    for (meanwhile, is_remembered) in [(seal_entry(), true), (flushed_step_entry(1, &[], 0..2), false), (delete, false)]
+    {
+        let (mut m, state) = machine();
+        append(&mut m, 1, Ok("a"), &[(0, 1.0)]);
+        append(&mut m, 2, Ok("b"), &[(0, 1.0)]);
+        state.write().close(0);
+        m.apply(4, &meanwhile);
+        ends::remember(&state);
+        assert_eq!(state.read().head.ends_of(1, 0).is_some(), is_remembered);
+    }
+}
+
+#[test]
+fn the_close_of_a_large_shard_leaves_its_ends_to_another_thread() {
+    let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+    let (_context, (mut m, state)) = (runtime.enter(), machine());
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    runtime.spawn_blocking(move || released.recv());
+    for (series, start, is_at_once) in [(0..1, 0, true), (0..STEP_SERIES + 1, WINDOW_MS, false)] {
+        series.for_each(|n| _ = append(&mut m, 1, Ok(&format!("m{n}")), &[(start, 1.0)]));
+        m.apply(2, &close_entry(start));
+        let state = state.read();
+        assert_eq!(state.head.ends_of(state.ledger.last_sequence, start).is_some(), is_at_once);
+    }
+    drop(release);
+    runtime.block_on(runtime.spawn_blocking(|| ())).unwrap();
+    let ends = state.read().head.ends_of(2, WINDOW_MS).unwrap();
+    let reaches = |n| ends.reaches(series_hash(TENANT, labels(&format!("m{n}")).canonical()), WINDOW_MS);
+    assert!((0..=STEP_SERIES).all(reaches));
 }
 
 #[test]
@@ -274,6 +331,30 @@ fn entries_that_are_applied_between_its_slices_do_not_change_a_snapshot() {
         assert!(out.0 == expected, "change {number} entered the snapshot");
         assert!(snapshot_of(&mut m) != expected, "change {number} is none");
     }
+}
+
+#[test]
+fn a_capture_is_completed_without_its_writer_and_only_for_entries_that_need_it() {
+    let (mut m, state) = machine();
+    for n in 0..9000 {
+        append(&mut m, 1, Ok(&format!("m{n}")), &[(0, 1.0)]);
+    }
+    let expected = snapshot_of(&mut m);
+    let needs_head = || {
+        let state = state.read();
+        state.capture.upgrade().unwrap().lock().advance(&state.head)
+    };
+    let stuck_writer = m.snapshot().unwrap();
+    m.apply(2, &MetadataCommand::Expire { now_ms: 1 }.encode());
+    m.apply(3, &seal_entry());
+    assert!(is_capturing(&state) && needs_head());
+    complete_capture(&state);
+    assert!(!needs_head());
+    m.apply(4, &close_entry(0));
+    m.apply(5, &flushed_entry(1, &[]));
+    let mut written = Vec::new();
+    stuck_writer(&mut written).unwrap();
+    assert!(written == expected && !is_capturing(&state));
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! Tests what a series costs in a head: its bytes, and the work of a flush under the lock.
 
 use super::with_symbols as snapshot_of;
-use crate::head::{Head, HeadOptions, LateSamples, Verdict};
+use crate::head::{Head, HeadOptions, LateSamples, SeriesEnds, Verdict};
 use metrolith_model::labels::series_hash;
 use metrolith_model::time::WINDOW_MS;
-use metrolith_model::{Labels, Matcher, SampleRow, SeriesId, TenantId, TimeRange};
+use metrolith_model::{ExemplarRow, Labels, Matcher, SampleRow, SeriesId, TenantId, TimeRange};
 
 const SCRAPE_MS: i64 = 15_000;
 /// What one of twelve shards has of a pod.
@@ -47,10 +47,10 @@ fn scraped(series: usize, scrapes: i64) -> (Head, Vec<SeriesId>) {
 }
 
 #[test]
-fn a_series_with_a_window_of_samples_fits_into_what_the_default_series_limit_assumes() {
-    let (head, ids) = scraped(2048, WINDOW_MS / SCRAPE_MS + 1);
-    // Three quarters of 1,100 bytes (`meta::capacity`), of which the series that have ended take a twelfth.
-    assert!(head.bytes() / ids.len() <= 760, "{} bytes a series", head.bytes() / ids.len());
+fn a_series_with_three_hours_of_samples_fits_into_what_the_default_series_limit_assumes() {
+    let (head, ids) = scraped(2048, 3 * WINDOW_MS / 2 / SCRAPE_MS);
+    // Three quarters of 1,300 bytes (`meta::capacity`), of which the series that have ended take a twentieth.
+    assert!(head.bytes() / ids.len() <= 925, "{} bytes a series", head.bytes() / ids.len());
 }
 
 #[test]
@@ -68,6 +68,35 @@ fn a_close_copies_no_chunk_and_a_flush_moves_no_list() {
     head.check_invariants();
 }
 
+#[test]
+fn a_flush_in_steps_visits_only_their_series_and_ends_like_a_whole_one() {
+    let [mut whole, mut stepped] = [(); 2].map(|()| {
+        let (mut head, ids) = scraped(3000, 3);
+        head.start_carrying_exemplars();
+        head.append_exemplar(ids[1], &ExemplarRow { t: 1, v: 1.0, labels: Labels::empty() });
+        head.close(0);
+        scrape(&mut head, &Vec::from_iter(ids.into_iter().step_by(10)), WINDOW_MS / SCRAPE_MS);
+        // A restore estimates how long each series has been idle, which decides whether it is remembered as retired.
+        Head::restore(&mut &snapshot_of(&head)[..], 0).unwrap()
+    });
+    whole.mark_flushed(0, 0);
+    // A new leader starts over, on a replica that was restored between two steps.
+    stepped.drop_flushed(&[(0, 0)], stepped.id_range(0, 700));
+    assert_eq!((stepped.series_count(), stepped.windows()[0].samples), (3000 - 630, 3 * 2300));
+    stepped = Head::restore(&mut &snapshot_of(&stepped)[..], 0).unwrap();
+    let (mut first, mut series_after_steps) = (0, Vec::new());
+    while first < Head::ALL_IDS.end {
+        let ids = stepped.id_range(first, 1070);
+        first = ids.end;
+        assert!(stepped.drop_flushed(&[(0, 0)], ids));
+        stepped.check_invariants();
+        series_after_steps.push(stepped.series_count());
+    }
+    assert_eq!(series_after_steps, [1470, 507, 300]);
+    assert!(snapshot_of(&stepped) == snapshot_of(&whole));
+    assert!(stepped.bytes() < whole.bytes() / 10 * 11, "the last step releases the memory");
+}
+
 /// Replicas of earlier releases, and restored ones, have sealed the chunk.
 #[test]
 fn an_open_chunk_of_a_closed_generation_behaves_like_a_sealed_one() {
@@ -82,7 +111,8 @@ fn an_open_chunk_of_a_closed_generation_behaves_like_a_sealed_one() {
                 head = Head::restore(&mut &snapshot_of(&head)[..], 0).unwrap();
                 assert!(!head.series_by_id(id.0).unwrap().is_open());
             }
-            head.remember_ends(1, 0, 0);
+            let window = TimeRange::new(0, WINDOW_MS - 1);
+            head.remember_ends(1, SeriesEnds::new(window, Head::collect_ends(&mut &head, window, 0)));
             let (ends, hash) = (head.ends_of(1, 0).unwrap(), head.series_by_id(id.0).unwrap().hash);
             assert_eq!([last_t, last_t + 1].map(|t| ends.reaches(hash, t)), [true, false]);
             let verdict = head.append_float_row(id, &SampleRow { t, v: 1.0, start }, i64::MAX, (0, &mut late));
