@@ -1,22 +1,32 @@
 //! Detects the container's memory limit and scales defaults to fit it.
 //!
-//! *Invariants:* explicit settings are unchanged. Defaults stay in range, and shrink in proportion.
+//! *Invariants:* explicit settings are unchanged. Defaults stay in range, and shrink in proportion. On a large node, they
+//! all fit at once beside heads at the default series limit (`ingest::limits::default_budgets`).
 //!
 //! *Not here:* handling memory pressure (`memory`, `ingest::limits::gate`, `query::jobs::budget`).
 
 use std::path::Path;
 
+use crate::roles::Role;
 use crate::value::SettingValue;
 use crate::{ByteSize, Config, Error, LoadedConfig};
 
 /// Percentage of the memory limit that the memory settings share. Scrapes, discovery, compaction, catalogs,
 /// queues and the allocator use the rest, and whatever the settings leave unused.
 const MEMORY_BUDGET_PERCENT: u64 = 70;
-/// On a large machine, the heads' default grows this much faster than the others, to about half of the memory. Heads
-/// need their memory all the time, whereas a large query can be refused while resident memory is short.
-const HEAD_GROWTH_PERCENT: u64 = 180;
 /// Defaults grow no further on a larger machine.
 const MAX_MEMORY_BYTES: u64 = 256 << 30;
+
+/// How fast a default grows on a large node with heads, in percent of its proportional growth. Heads need their memory
+/// all the time, so they get what concurrent queries and catalogs give up. A single query keeps its full limit.
+fn growth_percent(setting: &str) -> u64 {
+    match setting {
+        "head.max_memory_bytes" => 220,
+        "query.max_total_bytes" => 50,
+        "store.catalog_memory_bytes" => 0,
+        _ => 100,
+    }
+}
 
 impl Config {
     pub(crate) fn validate_memory(&self) -> Result<(), Error> {
@@ -55,6 +65,7 @@ impl LoadedConfig {
             if self.origins.contains_key("query.max_bytes") { config.query.max_bytes } else { ByteSize(0) };
         let (min_query_total, min_inflight) =
             (ByteSize::mib(32).max(explicit_query_limit), ByteSize::mib(32).max(config.write.max_body_bytes));
+        let favours_heads = config.role_set.has(Role::Ingest) && !self.origins.contains_key("head.max_memory_bytes");
         let settings: [(&str, &mut ByteSize, ByteSize); 8] = [
             ("head.max_memory_bytes", &mut config.head.max_memory_bytes, ByteSize::mib(64)),
             ("query.max_total_bytes", &mut config.query.max_total_bytes, min_query_total),
@@ -88,8 +99,8 @@ impl LoadedConfig {
         let (mut changed, mut sum) = (Vec::new(), explicit);
         for (name, size, min) in settings.into_iter().filter(|(name, ..)| !self.origins.contains_key(*name)) {
             let mut scaled_bytes = (u128::from(size.0) * u128::from(budget) / u128::from(total.max(1))) as u64;
-            if name == "head.max_memory_bytes" && scaled_bytes > size.0 {
-                scaled_bytes = size.0 + (scaled_bytes - size.0) / 100 * HEAD_GROWTH_PERCENT;
+            if favours_heads && scaled_bytes > size.0 {
+                scaled_bytes = size.0 + (scaled_bytes - size.0) / 100 * growth_percent(name);
             }
             // Whole MiB are easier to read.
             let scaled_size = ByteSize((scaled_bytes >> 20 << 20).max(min.0));
@@ -161,10 +172,10 @@ mod tests {
     #[test]
     fn defaults_grow_into_the_memory_that_explicit_settings_leave() {
         for (gib, explicit_head, head_and_queries) in [
-            (16, None, [7, 4]),
-            (23, None, [11, 7]),
-            (256, None, [139, 78]),
-            (4096, None, [139, 78]),
+            (16, None, [8, 3]),
+            (23, None, [13, 4]),
+            (256, None, [170, 40]),
+            (4096, None, [170, 40]),
             (16, Some(8), [8, 2]),
             (512, Some(300), [300, 29]),
         ] {
@@ -178,6 +189,13 @@ mod tests {
             let Config { head, query, .. } = loaded.config;
             assert_eq!([head.max_memory_bytes.0 >> 30, query.max_total_bytes.0 >> 30], head_and_queries, "{gib} GiB");
         }
+    }
+
+    #[test]
+    fn queries_give_up_nothing_on_a_node_without_heads() {
+        let mut loaded = Config::load(None, &|_| None, &[("roles".to_owned(), "query".to_owned())]).unwrap();
+        loaded.scale_defaults(23 << 30, true);
+        assert_eq!(loaded.config.query.max_total_bytes.0 >> 30, 7);
     }
 
     #[test]

@@ -9,9 +9,9 @@ use super::protocol;
 use super::state::State;
 
 const IDENTIFIER: &str = "heads";
-/// A series with two hours of samples and its share of those that ended, in heads that are three quarters full. So at
-/// the limit, memory pressure flushes a complete window, at most an hour before it is due.
-const BYTES_PER_SERIES: u64 = 1100;
+/// A series with three hours of samples and its share of those that ended, in heads that are three quarters full. So at
+/// the limit, memory pressure flushes no window before it is due.
+pub const BYTES_PER_SERIES: u64 = 1300;
 /// People read the limit.
 const ROUNDING: u64 = 100_000;
 
@@ -48,10 +48,10 @@ mod tests {
     #[test]
     fn the_capacity_follows_the_smallest_node_and_its_share_of_the_shards() {
         for (gibs, series) in [
-            (&[7][..], 6_800_000),
-            (&[7, 9, 9], 6_800_000),
-            (&[7; 6], 13_600_000),
-            (&[7; 99], 81_900_000),
+            (&[7][..], 5_700_000),
+            (&[7, 9, 9], 5_700_000),
+            (&[7; 6], 11_500_000),
+            (&[7; 99], 69_300_000),
             (&[7, 0], 0),
         ] {
             let mut state = State { replication: 3, ..State::default() };

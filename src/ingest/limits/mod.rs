@@ -3,6 +3,8 @@
 pub mod admit;
 mod claims;
 mod counter;
+#[cfg(test)]
+mod default_budgets;
 mod explosion;
 pub mod gate;
 pub mod group_quota;
