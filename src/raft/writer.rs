@@ -102,7 +102,7 @@ impl LogWriter {
         this.encode_checkpoints();
         this.shared.wait_for_space(|| this.write_buffer())?;
         this.sync()?;
-        this.delete_unused_segments()?;
+        this.delete_unused_segments(|| false)?;
         Ok(this)
     }
 
@@ -119,12 +119,14 @@ impl LogWriter {
             let bytes = dequeue_batch(first, queue, &mut ops, &mut next);
             last_shard = ops.iter().rev().find_map(LogOp::written_shard).or(last_shard);
             if defer(&mut ops) {
+                self.delete_until_needed(queue, &mut next);
                 continue;
             }
             self.shared.set_writing(true);
             let write_result = self.write(&mut ops, bytes);
             let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
             self.complete_batch(&mut ops, sync_result);
+            self.delete_until_needed(queue, &mut next);
             self.shared.set_writing(false);
         }
     }
@@ -144,6 +146,7 @@ impl LogWriter {
             };
             let bytes = dequeue_batch(first, &queue, &mut ops, &mut next);
             if defer(&mut ops) {
+                self.delete_until_needed(&queue, &mut next);
                 continue;
             }
             self.shared.set_writing(true);
@@ -151,6 +154,7 @@ impl LogWriter {
             tokio::time::sleep(self.segments.device_time().unwrap_or_default()).await;
             let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
             self.complete_batch(&mut ops, sync_result);
+            self.delete_until_needed(&queue, &mut next);
             self.shared.set_writing(false);
         }
     }
@@ -163,9 +167,6 @@ impl LogWriter {
                     self.finish(op, &mut locations);
                 }
                 self.evict();
-                if let Err(e) = self.delete_unused_segments() {
-                    self.shared.fail(format!("delete a log segment in {}: {e}", self.segments.dir().display()));
-                }
             }
             Err(e) => {
                 let describe_failure = || format!("write log in {}: {e}", self.segments.dir().display());
@@ -375,14 +376,32 @@ impl LogWriter {
         self.shared.metrics.log_cached.set(self.cached_bytes as i64);
     }
 
-    /// Deletes the oldest segments that no entry needs: each index record holds an `Arc` of its segment. Then publishes
-    /// the log's size, and in `trim_up_to` the newest segment that the host should free by snapshotting groups.
-    fn delete_unused_segments(&mut self) -> io::Result<()> {
+    /// Deletes unused segments until an operation arrives, which it leaves in `next`. The snapshots of large heads free
+    /// gigabytes at once, and no write should wait for the deletion of them all.
+    fn delete_until_needed(&mut self, queue: &Receiver<LogOp>, next: &mut Option<LogOp>) {
+        let is_needed = || {
+            *next = next.take().or_else(|| queue.try_recv().ok());
+            next.is_some()
+        };
+        if self.shared.fatal().is_none()
+            && let Err(e) = self.delete_unused_segments(is_needed)
+        {
+            self.shared.fail(format!("delete a log segment in {}: {e}", self.segments.dir().display()));
+        }
+    }
+
+    /// Deletes the oldest segments that no entry needs: each index record holds an `Arc` of its segment. Asks
+    /// `should_stop` after each. Then publishes the log's size, and in `trim_up_to` the newest segment that the host
+    /// should free by snapshotting groups.
+    fn delete_unused_segments(&mut self, mut should_stop: impl FnMut() -> bool) -> io::Result<()> {
         while let Some((oldest, len)) = self.old_segments.pop_front() {
             match Arc::try_unwrap(oldest) {
                 Ok(unused) => {
                     let recycle = self.options.recycle && unused.number >= self.first_reusable;
                     self.segments.remove(unused, recycle)?;
+                    if should_stop() {
+                        break;
+                    }
                 }
                 Err(needed) => {
                     self.old_segments.push_front((needed, len));
@@ -414,5 +433,26 @@ impl GroupTail {
             committed: state.committed,
         };
         Self { group: group.clone(), checkpoint, next: state.next() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Metrics;
+    use metrolith_env::{Disk, SimDisk, SystemClock};
+
+    #[test]
+    fn a_waiting_write_waits_for_the_deletion_of_one_segment_and_an_idle_writer_deletes_all() {
+        let disk = Arc::new(SimDisk::new(1));
+        disk.create_dir("/log".as_ref()).unwrap();
+        let options = LogWriterOptions { segment_bytes: 4 << 10, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
+        let shared = LogContext::new(Arc::new(SystemClock::default()), Metrics::register(&mut Default::default()));
+        let mut writer = LogWriter::start(Segments::new(disk, "/log".into()), options, shared, &[], vec![], 0).unwrap();
+        (0..5).for_each(|_| writer.rotate().unwrap());
+        for (is_needed, left) in [(true, 5), (true, 4), (false, 1)] {
+            writer.delete_unused_segments(|| is_needed).unwrap();
+            assert_eq!(writer.segments.numbers().unwrap().len(), left);
+        }
     }
 }
