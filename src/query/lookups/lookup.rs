@@ -128,14 +128,15 @@ impl Listed for String {
     fn search_block<'a>(block: OpenBlock, search: &'a BranchSearch<'_, '_, Self>) -> BoxFuture<'a, block::Result<()>> {
         async move {
             let charge = Mutex::new(ChargeGuard::new(search.budget));
-            let admit = |bytes: usize| charge.lock().charge(bytes as u64).map_err(Refused);
             let lookup = TextLookup {
                 label: label_of(search.kind),
                 matchers: &search.branch.matchers,
                 range: search.range,
                 is_known: &|text| search.is_known(text),
+                each: &|text| search.add(text.to_owned()).map_err(Refused),
+                admit: &|bytes| charge.lock().charge(bytes as u64).map_err(Refused),
             };
-            block.label_texts(lookup, &admit, &|text| search.add(text.to_owned()).map_err(Refused)).await
+            block.label_texts(lookup).await
         }
         .boxed()
     }

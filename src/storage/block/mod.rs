@@ -30,6 +30,7 @@ mod exemplars;
 mod histograms;
 mod hours;
 pub mod integrity;
+mod lifespan;
 mod parquet;
 mod read;
 pub mod rollup_line;

@@ -102,7 +102,7 @@ impl Texts {
         found
     }
 
-    fn push(&mut self, text: &str) {
+    pub(in crate::block) fn push(&mut self, text: &str) {
         self.all.push_str(text);
         self.ends.push(self.all.len() as u32);
     }

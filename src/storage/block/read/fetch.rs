@@ -162,13 +162,10 @@ impl OpenFile {
         (0..self.groups()).filter(|group| may_hold(self.outline(*group))).collect()
     }
 
-    /// Whether `range` includes the timestamps of all rows.
-    pub(crate) fn lies_in(&self, range: TimeRange) -> bool {
-        self.footer
-            .outline
-            .groups
-            .iter()
-            .all(|group| range.contains(group.span.start) && range.contains(group.span.end))
+    /// A range that includes the timestamps of all rows.
+    pub(crate) fn span(&self) -> TimeRange {
+        let spans = self.footer.outline.groups.iter().map(|group| group.span);
+        spans.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))).unwrap_or(TimeRange::all())
     }
 
     /// Number of rows of a row group.

@@ -38,6 +38,11 @@ impl IdRuns {
         self.0.iter().map(|run| run.len()).sum()
     }
 
+    /// Whether these are all ids below `count`.
+    pub(super) fn is_all(&self, count: u32) -> bool {
+        self.0.first() == Some(&(0..count))
+    }
+
     /// The parts of the runs that lie in `ids`.
     pub(super) fn within(&self, ids: Range<u32>) -> impl Iterator<Item = Range<u32>> + '_ {
         let first = self.0.partition_point(|run| run.end <= ids.start);

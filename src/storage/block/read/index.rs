@@ -204,26 +204,15 @@ impl SeriesGroup {
         rows
     }
 
-    /// Returns the values of `label` in `rows`, or without one their label names, with the spans of their series. A text
-    /// may repeat.
-    pub(crate) fn label_texts(&self, label: Option<&str>, rows: &[u32]) -> Vec<(&str, TimeRange)> {
-        let spans = Vec::from_iter(rows.iter().map(|row| (*row, self.span(*row))));
+    /// Returns the distinct values of `label` in `rows`, or without one their label names.
+    pub(crate) fn label_texts(&self, label: Option<&str>, rows: &[u32]) -> Vec<&str> {
         if let Some(label) = label.map(|name| self.label(name)) {
-            return spans_by_text(label.texts(), spans.iter().map(|(row, span)| (label.cell(*row), *span)));
+            return distinct_texts(label.texts(), rows.iter().map(|row| label.cell(*row)));
         }
-        let others = spans.iter().flat_map(|(row, span)| self.names.list(*row).map(|at| (self.names.cells[at], *span)));
-        let mut found = spans_by_text(&self.names.values, others);
-        for (name, column) in &self.promoted {
-            let from = found.len();
-            // Only a metric can be empty.
-            let has_empty = **name == *METRIC_NAME && column.values.iter().any(str::is_empty);
-            let has_label = |row: usize| column.cells[row] != NULL && !(has_empty && column.text(row).is_empty());
-            for (_, span) in spans.iter().filter(|(row, _)| has_label(*row as usize)) {
-                if !found[from..].last_mut().is_some_and(|(_, known)| join(known, *span)) {
-                    found.push((name, *span));
-                }
-            }
-        }
+        let others = rows.iter().flat_map(|row| &self.names.cells[self.names.list(*row)]);
+        let mut found = distinct_texts(&self.names.values, others.copied());
+        let is_used = |column: &Column<Texts>| rows.iter().any(|row| !column.text(*row as usize).is_empty());
+        found.extend(self.promoted.iter().filter(|(_, column)| is_used(column)).map(|(name, _)| &**name));
         found
     }
 
@@ -261,19 +250,11 @@ impl<'a> LabelColumn<'a, '_> {
     }
 }
 
-/// Joins the spans of each cell where they overlap. Leaves out nulls and the empty text.
-fn spans_by_text(texts: &Texts, spans: impl Iterator<Item = (u32, TimeRange)>) -> Vec<(&str, TimeRange)> {
-    let (mut found, mut positions) = (Vec::<(&str, TimeRange)>::new(), vec![usize::MAX; texts.count()]);
-    spans.for_each(|(cell, span)| {
-        if let Some(position) = positions.get_mut(cell as usize)
-            && !found.get_mut(*position).is_some_and(|(_, known)| join(known, span))
-        {
-            *position = found.len();
-            found.push((texts.get(cell), span));
-        }
-    });
-    found.retain(|(text, _)| !text.is_empty());
-    found
+/// The text of each cell once. Leaves out nulls and the empty text.
+fn distinct_texts(texts: &Texts, cells: impl Iterator<Item = u32>) -> Vec<&str> {
+    let mut is_seen = vec![false; texts.count()];
+    let is_new = |cell: &u32| is_seen.get_mut(*cell as usize).is_some_and(|is_seen| !std::mem::replace(is_seen, true));
+    cells.filter(is_new).map(|cell| texts.get(cell)).filter(|text| !text.is_empty()).collect()
 }
 
 impl Piece for SeriesGroup {
@@ -287,14 +268,4 @@ impl Piece for SeriesGroup {
         let ids_and_keys = size_of_val(&self.ids[..]) * (1 + usize::from(self.keys.is_some()));
         labels + hashes + ids_and_keys + self.min_ts.heap_bytes() + self.max_ts.heap_bytes()
     }
-}
-
-/// Extends `known` by `span` if they overlap, and returns whether they do.
-#[inline]
-pub(super) fn join(known: &mut TimeRange, span: TimeRange) -> bool {
-    let overlaps = known.overlaps(&span);
-    if overlaps {
-        *known = TimeRange::new(known.start.min(span.start), known.end.max(span.end));
-    }
-    overlaps
 }

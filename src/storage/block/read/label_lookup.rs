@@ -2,10 +2,12 @@
 //!
 //! *Terms:* a *text* is such a name or value. Its *witness* is one matching series that has it and is visible in the range.
 //!
-//! *Flow:* the postings list the texts, and the first matching series of each is mostly a witness. The matching rows are
-//! read instead if they are few, if the block has no postings, or if the same look-up has had to test many series
-//! before. Their texts are cached with the times of their series, which answers the same selector for any range.
-//! A short answer from the postings is cached too, if it is repeated and its range covers the block.
+//! *Flow:*
+//! 1. The matching rows are read if they are few, or if the block has no postings.
+//! 2. Otherwise the postings list the texts, and their lifespans mostly tell whether they have a witness.
+//! 3. Of any other text, ever more series are tested until one is a witness.
+//!
+//! A short answer is cached once it is asked for again. All ranges that cover the block share one.
 //!
 //! *Invariants:* postings and rows give the same texts. Nothing that depends on a delete or on a cancelled pattern is cached.
 //!
@@ -14,33 +16,36 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashSet;
 use parking_lot::Mutex;
 
 use super::fetch::OpenFile;
 use super::id_runs::IdRuns;
-use super::index::{SeriesGroup, join};
+use super::index::SeriesGroup;
 use super::open::OpenBlock;
 use super::pieces::{Piece, PieceKey};
 use super::postings::{GROUPS_PER_FETCH, Postings, TextSearch};
 use super::select::AllocationCheck;
 use super::spans;
 use crate::block::Result;
+use crate::block::lifespan::Overlap;
+use crate::block::parquet::columns::{Texts, Values};
+use metrolith_model::cold::ColdSort;
 use metrolith_model::{Matcher, TimeRange};
 
-/// A larger answer is passed on in parts, and not cached.
-const MAX_HELD_BYTES: usize = 16 << 20;
-
-/// So much of an answer is not charged, like the group of series that is being decoded.
+/// So much memory is not charged, like the group of series that is being decoded. No larger answer is cached.
 const FREE_BYTES: usize = 1 << 20;
 
-/// The memory of a text in [`LabelTexts`], besides its bytes and spans.
-const TEXT_BYTES: usize = 112;
+/// The memory of a text in a set, besides its bytes.
+const TEXT_BYTES: usize = 32;
 
-/// Testing the times of so many series takes about as long as the rest of a look-up.
-const MAX_RETESTED_SERIES: usize = if cfg!(test) { 500 } else { 16 << 10 };
+/// Each round of the search for witnesses tests so many times as many series. A round may wait for the bucket.
+const ROUND_GROWTH: usize = 32;
 
 type TextVisitor<'a> = dyn Fn(&str) -> Result<()> + Sync + 'a;
+
+/// A text with runs of its series, in any order.
+type Candidate<'a> = (&'a str, &'a [Range<u32>]);
 
 /// A look-up of label names or values.
 #[derive(Clone, Copy)]
@@ -51,6 +56,10 @@ pub struct TextLookup<'a> {
     pub range: TimeRange,
     /// Whether the caller already has a text. Most are in every block, and only the first need find a witness.
     pub is_known: &'a (dyn Fn(&str) -> bool + Sync),
+    /// Receives the texts that are not known.
+    pub each: &'a TextVisitor<'a>,
+    /// Receives memory that is held until the look-up returns.
+    pub admit: &'a AllocationCheck<'a>,
 }
 
 impl<'a> TextLookup<'a> {
@@ -62,90 +71,114 @@ impl<'a> TextLookup<'a> {
     }
 
     fn key(&self, file: &OpenFile) -> PieceKey {
-        file.key(usize::from(self.label.is_some())).with_text(self.label.unwrap_or("")).with_matchers(self.matchers)
+        let span = file.span();
+        let key = file.key(usize::from(self.label.is_some())).with_text(self.label.unwrap_or(""));
+        key.with_matchers(self.matchers).with_numbers([self.range.start.max(span.start), self.range.end.min(span.end)])
+    }
+
+    fn pass(&self, text: &str) -> Result<()> {
+        if (self.is_known)(text) { Ok(()) } else { (self.each)(text) }
+    }
+}
+
+/// The answer of a look-up, sorted.
+impl Piece for Texts {
+    fn heap_bytes(&self) -> usize {
+        Values::heap_bytes(self)
     }
 }
 
 impl OpenBlock {
-    /// Calls `each` at least once with every unknown text of the matching series that may have a visible sample in the
-    /// range. `admit` receives memory that is held until this returns.
+    /// Finds every unknown text of the matching series that may have a visible sample in the range.
     #[metrolith_macros::boxed]
-    pub async fn label_texts(
-        &self,
-        lookup: TextLookup<'_>,
-        admit: &AllocationCheck<'_>,
-        each: &TextVisitor<'_>,
-    ) -> Result<()> {
+    pub async fn label_texts(&self, lookup: TextLookup<'_>) -> Result<()> {
         let Some(file) = &self.series else { return Ok(()) };
-        if let Some(texts) = file.cache().get::<LabelTexts>(lookup.key(file)).filter(|_| self.tombstones.is_empty()) {
-            return texts.pass(lookup, each);
+        if !self.tombstones.is_empty() {
+            return self.search(file, lookup).await;
         }
-        let covers_block = self.tombstones.is_empty() && file.lies_in(lookup.range);
-        if let Some(texts) = covers_block.then(|| file.cache().get::<AllTexts>(lookup.key(file))).flatten() {
-            return texts.0.pass(lookup, each);
+        let key = lookup.key(file);
+        if let Some(answer) = file.cache().get::<Texts>(key.clone()) {
+            return answer.iter().try_for_each(|text| lookup.pass(text));
         }
-        let is_worth_caching = self.tombstones.is_empty() && file.cache().get::<TestedMany>(lookup.key(file)).is_some();
-        if let Some(postings) = self.postings.as_ref().filter(|_| !is_worth_caching) {
-            let (postings, (filters, others)) = (Postings::new(postings, file.total_rows())?, lookup.split_matchers());
-            let groups = postings.groups_with(&TextSearch::new(lookup.label, &filters));
-            let mixed_groups = groups.iter().filter(|(_, only_text)| only_text.is_none()).count();
-            if groups.is_empty() {
-                return Ok(());
-            }
-            if others.is_empty() || !postings.prefers_series(&*self.candidates(&others).await?, mixed_groups, &others) {
-                return match covers_block && file.cache().count_miss(lookup.key(file)) == 1 {
-                    true => self.cache_texts_of_postings(file, &postings, lookup, admit, each).await,
-                    false => self.texts_of_postings(file, &postings, lookup, admit, each).await,
-                };
-            }
+        // An answer that was too long to keep is tried ever more rarely.
+        if !file.cache().count_miss(key.clone()).is_power_of_two() {
+            return self.search(file, lookup).await;
         }
-        self.texts_of_series(file, lookup, admit, each).await
-    }
-
-    /// Also finds the texts that the caller knows, because the next one may not.
-    #[metrolith_macros::boxed]
-    pub(super) async fn cache_texts_of_postings(
-        &self,
-        file: &OpenFile,
-        postings: &Postings<'_>,
-        lookup: TextLookup<'_>,
-        admit: &AllocationCheck<'_>,
-        each: &TextVisitor<'_>,
-    ) -> Result<()> {
-        let texts = Mutex::new(LabelTexts::default());
-        let is_known = |text: &str| texts.lock().spans.contains_key(text);
-        let add = |text: &str| {
-            let mut texts = texts.lock();
-            if texts.bytes <= FREE_BYTES {
-                texts.add(text, TimeRange::all());
-            }
-            if (lookup.is_known)(text) { Ok(()) } else { each(text) }
-        };
-        self.texts_of_postings(file, postings, TextLookup { is_known: &is_known, ..lookup }, admit, &add).await?;
-        let texts = texts.into_inner();
-        if texts.bytes <= FREE_BYTES && !lookup.matchers.iter().any(Matcher::is_cancelled) {
-            file.cache().insert(lookup.key(file), AllTexts(texts));
+        if let Some(answer) = self.search_and_collect(file, lookup).await? {
+            file.cache().insert(key, answer);
         }
         Ok(())
     }
 
+    /// Returns the whole answer, also the texts that this caller knows, if it can be cached.
+    async fn search_and_collect(&self, file: &OpenFile, lookup: TextLookup<'_>) -> Result<Option<Texts>> {
+        let collected = Mutex::new((HashSet::<Box<str>>::new(), 0));
+        let is_known = |text: &str| collected.lock().0.contains(text);
+        let each = |text: &str| {
+            let (texts, bytes) = &mut *collected.lock();
+            *bytes += TEXT_BYTES + text.len();
+            if *bytes <= FREE_BYTES {
+                texts.insert(text.into());
+            }
+            lookup.pass(text)
+        };
+        self.search(file, TextLookup { is_known: &is_known, each: &each, ..lookup }).await?;
+        let (texts, bytes) = collected.into_inner();
+        // A cancelled regex matcher returns unreliable matches.
+        if bytes > FREE_BYTES || lookup.matchers.iter().any(Matcher::is_cancelled) {
+            return Ok(None);
+        }
+        let mut sorted = Vec::from_iter(texts);
+        sorted.cold_sort_by(Ord::cmp);
+        let mut answer = Texts::default();
+        sorted.iter().for_each(|text| answer.push(text));
+        Ok(Some(answer))
+    }
+
     #[metrolith_macros::boxed]
-    pub(super) async fn texts_of_postings(
+    async fn search(&self, file: &OpenFile, lookup: TextLookup<'_>) -> Result<()> {
+        if let Some(postings) = &self.postings {
+            let postings = Postings::new(postings, file.total_rows())?;
+            let (filters, others) = lookup.split_matchers();
+            let groups = postings.groups_with(&TextSearch::new(lookup.label, &filters));
+            if groups.is_empty() {
+                return Ok(());
+            }
+            let mixed_groups = groups.iter().filter(|(_, only_text)| only_text.is_none()).count();
+            if others.is_empty() || !postings.prefers_series(&*self.candidates(&others).await?, mixed_groups, &others) {
+                return self.search_postings(file, &postings, lookup).await;
+            }
+        }
+        let ids = self.candidates(lookup.matchers).await?;
+        let mut pass = |group: &Arc<SeriesGroup>| {
+            let (rows, _) = self.tombstones.visible(group, &ids, lookup.matchers, lookup.range);
+            group.label_texts(lookup.label, &rows).into_iter().try_for_each(|text| lookup.pass(text))
+        };
+        self.visit(&ids, &mut pass).await
+    }
+
+    #[metrolith_macros::boxed]
+    pub(super) async fn search_postings(
         &self,
         file: &OpenFile,
         postings: &Postings<'_>,
         lookup: TextLookup<'_>,
-        admit: &AllocationCheck<'_>,
-        each: &TextVisitor<'_>,
     ) -> Result<()> {
         let (filters, others) = lookup.split_matchers();
-        let are_all_visible = self.tombstones.is_empty() && file.lies_in(lookup.range);
-        let are_all_witnesses = are_all_visible && others.is_empty();
         let wants = |text: &str| !(lookup.is_known)(text) && filters.iter().all(|m| m.matches(text));
-        if are_all_witnesses && lookup.label.is_none() {
-            return postings.names().filter(|name| wants(name)).try_for_each(each);
-        }
         let (ids, search) = (postings.matching(&others).await?, TextSearch::new(lookup.label, &filters));
+        let is_witness_sure = |overlap: Overlap| match overlap {
+            Overlap::All => self.tombstones.is_empty(),
+            Overlap::AtLeastOne => self.tombstones.is_empty() && ids.is_all(file.total_rows()),
+            Overlap::None | Overlap::Unknown => false,
+        };
+        let span = file.span();
+        let is_covered = lookup.range.contains(span.start) && lookup.range.contains(span.end);
+        let of_block = if is_covered { Overlap::All } else { Overlap::Unknown };
+        let are_all_witnesses = is_witness_sure(of_block) && ids.is_all(file.total_rows());
+        if are_all_witnesses && lookup.label.is_none() {
+            return postings.names().filter(|name| wants(name)).try_for_each(lookup.each);
+        }
         // The text of a long list mostly has a witness in a neighbouring row group, so those come first.
         let (mixed, of_one_text): (Vec<_>, Vec<_>) =
             postings.groups_with(&search).into_iter().partition(|(_, only_text)| only_text.is_none());
@@ -155,48 +188,61 @@ impl OpenBlock {
             for (group, only_text) in batch {
                 match only_text {
                     Some(text) if !wants(text) => {}
-                    Some(text) if are_all_witnesses => each(text)?,
+                    Some(text) if are_all_witnesses => (lookup.each)(text)?,
                     _ => needed.push(*group),
                 }
             }
-            let groups = postings.read(&needed).await?;
-            let mut texts = Vec::from_iter(groups.iter().flat_map(|group| group.texts(&search)));
-            texts.retain(|(text, runs)| wants(text) && common(runs, &ids).next().is_some());
-            if !are_all_visible && !texts.is_empty() {
-                // These stay in memory while the times are fetched, even if the cache evicts them.
-                let bytes = size_of_val(&texts[..]) + groups.iter().map(|group| group.heap_bytes()).sum::<usize>();
-                admit(bytes.saturating_sub(admitted_bytes))?;
-                admitted_bytes = admitted_bytes.max(bytes);
-                texts = self.witnessed(file, texts, &ids, lookup).await?;
+            let (groups, mut doubtful) = (postings.read(&needed).await?, Vec::new());
+            for group in &groups {
+                for (text, rows) in group.texts(&search).into_iter().filter(|(text, _)| wants(text)) {
+                    let overlap = |row| group.lifespan(row).map_or(of_block, |it| it.overlap(lookup.range));
+                    let has_match = |row| common(group.runs_of(row..row + 1), &ids).next().is_some();
+                    match rows.clone().find(|row| overlap(*row) != Overlap::None && has_match(*row)) {
+                        Some(row) if is_witness_sure(overlap(row)) => (lookup.each)(text)?,
+                        Some(row) => doubtful.push((text, group.runs_of(row..rows.end))),
+                        None => {}
+                    }
+                }
             }
-            texts.iter().try_for_each(|(text, _)| each(text))?;
+            if !doubtful.is_empty() {
+                // These stay in memory while the times are fetched, even if the cache evicts them.
+                let bytes = size_of_val(&doubtful[..]) + groups.iter().map(|group| group.heap_bytes()).sum::<usize>();
+                (lookup.admit)(bytes.saturating_sub(admitted_bytes))?;
+                admitted_bytes = admitted_bytes.max(bytes);
+                self.search_witnesses(file, doubtful, &ids, lookup).await?;
+            }
         }
         Ok(())
     }
 
-    /// Those of `texts` that have a witness among the series `ids`.
-    async fn witnessed<'t>(
+    /// Passes on those of `texts` that have a witness among the series `ids`.
+    async fn search_witnesses(
         &self,
         file: &OpenFile,
-        mut texts: Vec<(&'t str, &'t [Range<u32>])>,
+        mut texts: Vec<Candidate<'_>>,
         ids: &IdRuns,
         lookup: TextLookup<'_>,
-    ) -> Result<Vec<(&'t str, &'t [Range<u32>])>> {
-        let firsts = texts.iter().filter_map(|(_, runs)| common(runs, ids).next()).map(|run| run.start..run.start + 1);
-        let visible = self.visible(file, &IdRuns::union(firsts.collect()), lookup.range).await?;
-        let mut found = Vec::from_iter(texts.extract_if(.., |(_, runs)| common(runs, &visible).next().is_some()));
-        if !texts.is_empty() {
-            // A text of several row groups needs only one witness.
-            let confirmed = HashSet::<&str>::from_iter(found.iter().map(|(text, _)| *text));
-            texts.retain(|(text, _)| !confirmed.contains(text));
-            let all = IdRuns::union(texts.iter().flat_map(|(_, runs)| common(runs, ids)).collect());
-            if all.count() > MAX_RETESTED_SERIES {
-                file.cache().insert(lookup.key(file), TestedMany);
+    ) -> Result<()> {
+        let mut count = 1;
+        while !texts.is_empty() {
+            let mut tested = Vec::new();
+            let has_more =
+                Vec::from_iter(texts.iter().map(|(_, runs)| take_ids(common(runs, ids), count, &mut tested)));
+            let visible = self.visible(file, &IdRuns::union(tested), lookup.range).await?;
+            let mut undecided = Vec::new();
+            for ((text, runs), has_more) in texts.into_iter().zip(has_more) {
+                if common(runs, &visible).next().is_some() {
+                    lookup.pass(text)?;
+                } else if has_more {
+                    undecided.push((text, runs));
+                }
             }
-            let visible = self.visible(file, &all, lookup.range).await?;
-            found.extend(texts.into_iter().filter(|(_, runs)| common(runs, &visible).next().is_some()));
+            // A text of several row groups needs only one witness.
+            undecided.retain(|(text, _)| !(lookup.is_known)(text));
+            texts = undecided;
+            count = count.saturating_mul(ROUND_GROWTH);
         }
-        Ok(found)
+        Ok(())
     }
 
     /// Those of the series `ids` that may have a visible sample in `range`.
@@ -212,38 +258,6 @@ impl OpenBlock {
         self.visit(ids, &mut add).await?;
         Ok(IdRuns::of_ids(&found))
     }
-
-    async fn texts_of_series(
-        &self,
-        file: &OpenFile,
-        lookup: TextLookup<'_>,
-        admit: &AllocationCheck<'_>,
-        each: &TextVisitor<'_>,
-    ) -> Result<()> {
-        let TextLookup { label, matchers, range, .. } = lookup;
-        let mut is_cacheable = self.tombstones.is_empty();
-        let (ids, mut texts) = (self.candidates(matchers).await?, LabelTexts::default());
-        let mut admitted_bytes = FREE_BYTES;
-        let mut add = |group: &Arc<SeriesGroup>| -> Result<()> {
-            let searched = if is_cacheable { TimeRange::all() } else { range };
-            let (rows, _) = self.tombstones.visible(group, &ids, matchers, searched);
-            group.label_texts(label, &rows).into_iter().for_each(|(text, span)| texts.add(text, span));
-            admit(texts.bytes.saturating_sub(admitted_bytes))?;
-            admitted_bytes = admitted_bytes.max(texts.bytes);
-            if texts.bytes > MAX_HELD_BYTES {
-                is_cacheable = false;
-                std::mem::take(&mut texts).pass(lookup, each)?;
-            }
-            Ok(())
-        };
-        self.visit(&ids, &mut add).await?;
-        texts.pass(lookup, each)?;
-        // A cancelled regex matcher returns unreliable matches.
-        if is_cacheable && !matchers.iter().any(Matcher::is_cancelled) {
-            file.cache().insert(lookup.key(file), texts);
-        }
-        Ok(())
-    }
 }
 
 /// The parts of `runs` that are among `ids`.
@@ -251,52 +265,15 @@ fn common<'a>(runs: &'a [Range<u32>], ids: &'a IdRuns) -> impl Iterator<Item = R
     runs.iter().flat_map(|run| ids.within(run.clone()))
 }
 
-/// Marks a look-up that has tested many series, as in a block of many days with short-lived pods.
-struct TestedMany;
-
-impl Piece for TestedMany {
-    fn heap_bytes(&self) -> usize {
-        0
-    }
-}
-
-/// The answer for any range that covers the block.
-struct AllTexts(LabelTexts);
-
-impl Piece for AllTexts {
-    fn heap_bytes(&self) -> usize {
-        self.0.bytes
-    }
-}
-
-/// Label names or values, each with the spans of its series.
-#[derive(Default)]
-struct LabelTexts {
-    spans: HashMap<Box<str>, Vec<TimeRange>>,
-    bytes: usize,
-}
-
-impl LabelTexts {
-    fn add(&mut self, text: &str, span: TimeRange) {
-        let Some(spans) = self.spans.get_mut(text) else {
-            self.spans.insert(text.into(), vec![span]);
-            self.bytes += TEXT_BYTES + text.len();
-            return;
-        };
-        if !spans.last_mut().is_some_and(|last| join(last, span)) {
-            spans.push(span);
-            self.bytes += 2 * size_of::<TimeRange>();
+/// Appends the first `count` ids of `runs` to `taken`, and returns whether there are more.
+fn take_ids(runs: impl Iterator<Item = Range<u32>>, mut count: usize, taken: &mut Vec<Range<u32>>) -> bool {
+    for run in runs {
+        if run.len() > count {
+            taken.push(run.start..run.start + count as u32);
+            return true;
         }
+        count -= run.len();
+        taken.push(run);
     }
-
-    fn pass(&self, TextLookup { range, is_known, .. }: TextLookup<'_>, each: &TextVisitor<'_>) -> Result<()> {
-        let in_range = self.spans.iter().filter(|(_, spans)| spans.iter().any(|span| range.overlaps(span)));
-        in_range.filter(|(text, _)| !is_known(text)).try_for_each(|(text, _)| each(text))
-    }
-}
-
-impl Piece for LabelTexts {
-    fn heap_bytes(&self) -> usize {
-        self.bytes
-    }
+    false
 }

@@ -20,11 +20,12 @@ use super::fetch::{OpenFile, Pages};
 use super::id_runs::IdRuns;
 use super::pieces::{Piece, PieceKey};
 use crate::block::Result;
+use crate::block::lifespan::Lifespan;
 use crate::block::parquet::columns::{Column, ColumnReader, Integers, Texts};
 use crate::block::write::index_encoder::GROUP_ROWS;
 use crate::block::write::postings_writer::{HEADER_KEY, LabelPair, PostingsHeader};
 use metrolith_model::regexp::Pattern;
-use metrolith_model::{MatchOp, Matcher, work_limit};
+use metrolith_model::{MatchOp, Matcher, TimeRange, work_limit};
 
 /// A matcher is cheap if it needs at most this many row groups of each segment.
 const CHEAP_GROUPS: usize = 2;
@@ -147,7 +148,7 @@ impl<'a> Postings<'a> {
         let mut add = |group: &Arc<PostingsGroup>| -> Result<()> {
             for row in group.rows_of(&read.search) {
                 if !read.search.are_prefixes || read.matcher.matches(group.value(row)) {
-                    found.extend_from_slice(group.runs_of(row));
+                    found.extend_from_slice(group.runs_of(row..row + 1));
                 }
             }
             Ok(())
@@ -163,7 +164,7 @@ impl<'a> Postings<'a> {
         }
         let (search, mut labelled) = (ValueSearch::all(name), Vec::<Range<u32>>::new());
         let mut add = |group: &Arc<PostingsGroup>| -> Result<()> {
-            group.rows_of(&search).into_iter().for_each(|row| labelled.extend_from_slice(group.runs_of(row)));
+            labelled.extend(group.rows_of(&search).into_iter().flat_map(|row| group.runs_of(row..row + 1)).cloned());
             Ok(())
         };
         self.visit(&self.groups_of(&search), true, &mut add).await?;
@@ -321,13 +322,10 @@ pub(super) struct PostingsGroup {
     names: Column<Texts>,
     values: Column<Texts>,
     runs: Vec<Range<u32>>,
-    rows: Vec<PostingsRow>,
-}
-
-/// The number of a row, and its places in the `runs` of its group.
-struct PostingsRow {
-    number: usize,
-    runs: Range<usize>,
+    /// Where the runs of each row begin, and where those of the last one end.
+    run_starts: Vec<u32>,
+    /// `min_ts`, `max_ts` and `max_gap`. Up to release 0.3.0, postings had none.
+    lifespans: Option<[Column<Integers>; 3]>,
 }
 
 impl PostingsGroup {
@@ -335,58 +333,78 @@ impl PostingsGroup {
         let (names, values) = (reader.required::<Texts>("label_name")?, reader.required::<Texts>("label_value")?);
         let lists = reader.lists::<Integers>("series_runs", 0)?;
         let edges = Vec::from_iter(lists.cells.iter().map(|cell| lists.values[*cell as usize]));
-        let (mut runs, mut rows) = (Vec::with_capacity(edges.len() / 2), Vec::with_capacity(names.cells.len()));
+        let (mut runs, mut run_starts) =
+            (Vec::with_capacity(edges.len() / 2), Vec::with_capacity(names.cells.len() + 1));
+        run_starts.push(0);
         for number in 0..names.cells.len() {
-            let (edges, first_run) = (&edges[lists.list(number as u32)], runs.len());
+            let edges = &edges[lists.list(number as u32)];
             let is_in_block = matches!(edges, [first, .., last] if *first >= 0 && *last <= i64::from(series_count));
             if !is_in_block || !edges.len().is_multiple_of(2) || !edges.is_sorted_by(|a, b| a < b) {
                 let (name, value) = (names.text(number), values.text(number));
                 return Err(format!("the postings of {name}={value:?} are not runs of the block's series"));
             }
             runs.extend(edges.as_chunks::<2>().0.iter().map(|[start, end]| *start as u32..*end as u32));
-            rows.push(PostingsRow { number, runs: first_run..runs.len() });
+            run_starts.push(runs.len() as u32);
         }
-        Ok(Self { names, values, runs, rows })
+        let lifespans = match reader.has("max_gap") {
+            true => Some([reader.required("min_ts")?, reader.required("max_ts")?, reader.required("max_gap")?]),
+            false => None,
+        };
+        Ok(Self { names, values, runs, run_starts, lifespans })
     }
 
-    fn pair(&self, row: &PostingsRow) -> (&str, &str) {
-        (self.names.text(row.number), self.value(row))
+    fn rows(&self) -> Range<usize> {
+        0..self.names.cells.len()
     }
 
-    fn value(&self, row: &PostingsRow) -> &str {
-        self.values.text(row.number)
+    fn pair(&self, row: usize) -> (&str, &str) {
+        (self.names.text(row), self.value(row))
     }
 
-    fn runs_of(&self, row: &PostingsRow) -> &[Range<u32>] {
-        &self.runs[row.runs.clone()]
+    fn value(&self, row: usize) -> &str {
+        self.values.text(row)
     }
 
-    /// The texts of `search`, each with runs of its series in any order. A text may repeat.
-    pub(super) fn texts(&self, search: &TextSearch<'_>) -> Vec<(&str, &[Range<u32>])> {
+    /// The runs of each row in turn.
+    pub(super) fn runs_of(&self, rows: Range<usize>) -> &[Range<u32>] {
+        &self.runs[self.run_starts[rows.start] as usize..self.run_starts[rows.end] as usize]
+    }
+
+    /// It may cover further series of the row's pair, which other rows list.
+    pub(super) fn lifespan(&self, row: usize) -> Option<Lifespan> {
+        let [min_ts, max_ts, max_gap] = self.lifespans.as_ref()?.each_ref().map(|column| column.at(row as u32));
+        Some(Lifespan { span: TimeRange::new(min_ts, max_ts), max_gap: max_gap as u64 })
+    }
+
+    /// The texts of `search`, each with its rows. A text may repeat.
+    pub(super) fn texts(&self, search: &TextSearch<'_>) -> Vec<(&str, Range<usize>)> {
         if let Some(values) = &search.0 {
-            return self.rows_of(values).into_iter().map(|row| (self.value(row), self.runs_of(row))).collect();
+            return self.rows_of(values).into_iter().map(|row| (self.value(row), row..row + 1)).collect();
         }
-        let by_name = self.rows.chunk_by(|a, b| self.names.cells[a.number] == self.names.cells[b.number]);
-        let ends = by_name.map(|rows| (&rows[0], &rows[rows.len() - 1]));
-        ends.map(|(first, last)| (self.names.text(first.number), &self.runs[first.runs.start..last.runs.end])).collect()
+        let mut end = 0;
+        let with_rows = |cells: &[u32]| {
+            end += cells.len();
+            (self.names.values.get(cells[0]), end - cells.len()..end)
+        };
+        self.names.cells.chunk_by(|a, b| a == b).map(with_rows).collect()
     }
 
-    fn rows_of(&self, search: &ValueSearch<'_>) -> Vec<&PostingsRow> {
-        let (mut found, mut rest) = (Vec::<&PostingsRow>::new(), self.rows.as_slice());
-        let Some((first, last)) = rest.first().zip(rest.last()) else { return found };
-        for &key in search.keys_between([self.pair(first), self.pair(last)]) {
-            rest = &rest[count_leading(rest, |row| self.pair(row) < (search.name, key))..];
-            found.extend(&rest[..count_leading(rest, |row| !search.ends_before(key, self.pair(row)))]);
+    fn rows_of(&self, search: &ValueSearch<'_>) -> Vec<usize> {
+        let (mut found, mut rest) = (Vec::new(), self.rows());
+        let Some(last) = self.rows().next_back() else { return found };
+        for &key in search.keys_between([self.pair(0), self.pair(last)]) {
+            rest.start = end_of_leading(rest.clone(), |row| self.pair(row) < (search.name, key));
+            found.extend(rest.start..end_of_leading(rest.clone(), |row| !search.ends_before(key, self.pair(row))));
         }
         if !search.infix.is_empty() {
             let has_infix = self.values.values.containing(search.infix);
-            found.retain(|row| has_infix.get(self.values.cells[row.number] as usize) == Some(&true));
+            found.retain(|row| has_infix.get(self.values.cells[*row] as usize) == Some(&true));
         }
         found
     }
 
     fn ascends_between(&self, [first, last]: &[LabelPair; 2]) -> bool {
-        let pairs: Vec<(&str, &str)> = self.rows.iter().map(|row| self.pair(row)).collect();
+        let pairs: Vec<(&str, &str)> = self.rows().map(|row| self.pair(row)).collect();
         pairs.is_sorted() && pairs.first() == Some(&borrowed(first)) && pairs.last() == Some(&borrowed(last))
     }
 }
@@ -396,15 +414,22 @@ impl Piece for PostingsGroup {
         self.names.heap_bytes()
             + self.values.heap_bytes()
             + self.runs.capacity() * size_of::<Range<u32>>()
-            + self.rows.capacity() * size_of::<PostingsRow>()
+            + self.run_starts.capacity() * size_of::<u32>()
+            + self.lifespans.iter().flatten().map(Column::heap_bytes).sum::<usize>()
     }
 }
 
-/// Like `partition_point`, in the logarithm of its result: the values of a long list lie close together.
-fn count_leading(rows: &[PostingsRow], is_leading: impl Fn(&PostingsRow) -> bool) -> usize {
-    let mut end = 1;
-    while end < rows.len() && is_leading(&rows[end]) {
-        end *= 2;
+/// Like `partition_point`, in the logarithm of the number of leading rows: the values of a long list lie close together.
+fn end_of_leading(mut rows: Range<usize>, is_leading: impl Fn(usize) -> bool) -> usize {
+    let mut reach = 1;
+    while !rows.is_empty() {
+        let row = rows.start + (reach - 1).min(rows.len() / 2);
+        if is_leading(row) {
+            rows.start = row + 1;
+            reach = reach.saturating_mul(2);
+        } else {
+            rows.end = row;
+        }
     }
-    end / 2 + rows[end / 2..end.min(rows.len())].partition_point(is_leading)
+    rows.start
 }

@@ -112,7 +112,7 @@ impl BlockReader {
         let texts = self.groups.iter().flat_map(|group| {
             group.label_texts(label, &self.block.tombstones.visible(group, &self.ids, matchers, range).0)
         });
-        texts.map(|(text, _)| text).collect()
+        texts.collect()
     }
 
     pub fn series_count(&self) -> usize {

@@ -21,7 +21,7 @@ use super::postings_writer::{PostingsLimits, PostingsWriter};
 use crate::block::FileBounds;
 use crate::block::schema::{FileKind, TENANT_KEY, file_schema};
 use crate::block::series::{self, SeriesFileRow};
-use metrolith_model::{Labels, ShardKey};
+use metrolith_model::{Labels, ShardKey, TimeRange};
 
 /// Rows per row group of a series file of version 2. A block with a single group needs no postings.
 pub(in crate::block) const GROUP_ROWS: usize = 1024;
@@ -126,7 +126,7 @@ impl IndexEncoder {
     pub(crate) fn write_postings<W: Write + Send>(&self, file: &mut ArrowWriter<W>, block: &str) -> Result<u64> {
         let mut postings = PostingsWriter::new(file, block, PostingsLimits::DEFAULT);
         for rows in self.groups() {
-            rows?.iter().try_for_each(|row| postings.push(&row.labels))?;
+            rows?.iter().try_for_each(|row| postings.push(&row.labels, TimeRange::new(row.min_ts, row.max_ts)))?;
         }
         postings.finish()
     }

@@ -1,4 +1,4 @@
-//! Encodes the postings file, which lists the series of each label pair.
+//! Encodes the postings file, which lists the series of each label pair, and their lifespan.
 //!
 //! *Terms:*
 //! - *run*: consecutive series ids. In block order a metric is one run, and a target one in each of its metrics.
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
 
-use arrow_array::{ArrayRef, Int32Array, ListArray, RecordBatch, StringArray};
+use arrow_array::{ArrayRef, Int32Array, Int64Array, ListArray, RecordBatch, StringArray, TimestampMillisecondArray};
 use arrow_buffer::OffsetBuffer;
 use arrow_schema::{DataType, Field, Schema};
 use hashbrown::HashMap;
@@ -23,16 +23,18 @@ use parquet::file::metadata::KeyValue;
 use parquet::file::properties::{EnabledStatistics, WriterPropertiesBuilder};
 use parquet::schema::types::ColumnPath;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
-use crate::block::schema::list;
-use metrolith_model::Labels;
+use crate::block::lifespan::Lifespan;
+use crate::block::schema::{list, timestamp};
 use metrolith_model::labels::LabelIter;
+use metrolith_model::{Labels, TimeRange, TimeRanges};
 
 /// Key of the [`PostingsHeader`], as JSON, in the file's metadata.
 pub(in crate::block) const HEADER_KEY: &str = "metrolith.postings";
 
 /// The memory of a pair besides its text and runs, including the copy that sorts it.
-const PAIR_BYTES: usize = 160;
+const PAIR_BYTES: usize = 192;
 
 /// A label name and value.
 pub(in crate::block) type LabelPair = (String, String);
@@ -61,7 +63,9 @@ impl PostingsLimits {
 pub(crate) fn schema() -> Schema {
     let text = |name: &str| Field::new(name, DataType::Utf8, false);
     let runs = Field::new("series_runs", list(DataType::Int32, false), false);
-    Schema::new(vec![text("block"), text("label_name"), text("label_value"), runs])
+    let [min_ts, max_ts] = ["min_ts", "max_ts"].map(|name| Field::new(name, timestamp(), false));
+    let max_gap = Field::new("max_gap", DataType::Int64, false);
+    Schema::new(vec![text("block"), text("label_name"), text("label_value"), runs, min_ts, max_ts, max_gap])
 }
 
 /// A row group is found through the header and read whole, so it needs neither statistics nor an offset index.
@@ -78,14 +82,52 @@ pub(crate) fn properties(base: WriterPropertiesBuilder, zstd: Compression) -> Wr
 }
 
 /// A pair with runs, each as its first id and the id after its last.
-type PostingsRow<'a> = ((&'a str, &'a str), &'a [[i32; 2]]);
+struct PostingsRow<'a> {
+    pair: (&'a str, &'a str),
+    runs: &'a [[i32; 2]],
+    lifespan: Lifespan,
+}
+
+/// The series of a pair.
+struct PairSeries {
+    runs: Vec<[i32; 2]>,
+    /// Together they cover the same times as the spans of the series.
+    spans: SmallVec<TimeRange, 1>,
+}
+
+impl PairSeries {
+    /// Returns about the bytes by which the memory grows.
+    fn push(&mut self, id: i32, span: TimeRange) -> usize {
+        let bytes_before = self.bytes();
+        match self.runs.last_mut() {
+            Some([_, end]) if *end == id => *end += 1,
+            _ => self.runs.push([id, id + 1]),
+        }
+        if let Some(last) = self.spans.last_mut().filter(|last| last.overlaps(&span)) {
+            *last = TimeRange::new(last.start.min(span.start), last.end.max(span.end));
+        } else {
+            if self.spans.len() == self.spans.capacity() {
+                let joined = TimeRanges::from_iter(self.spans.drain(..));
+                self.spans.extend(joined.iter());
+                // The room pays for the next sort.
+                self.spans.reserve(self.spans.len());
+            }
+            self.spans.push(span);
+        }
+        self.bytes() - bytes_before
+    }
+
+    fn bytes(&self) -> usize {
+        self.runs.capacity() * size_of::<[i32; 2]>() + self.spans.capacity() * size_of::<TimeRange>()
+    }
+}
 
 pub(in crate::block) struct PostingsWriter<'a, W: Write + Send> {
     file: &'a mut ArrowWriter<W>,
     block: &'a str,
     limits: PostingsLimits,
-    /// The runs of each pair, by its canonical form.
-    segment: HashMap<Box<str>, Vec<[i32; 2]>>,
+    /// By the canonical form of the pair.
+    segment: HashMap<Box<str>, PairSeries>,
     segment_bytes: usize,
     next_id: i32,
     header: PostingsHeader,
@@ -99,24 +141,18 @@ impl<'a, W: Write + Send> PostingsWriter<'a, W> {
     }
 
     /// Adds the next series.
-    pub(in crate::block) fn push(&mut self, labels: &Labels) -> Result<()> {
+    pub(in crate::block) fn push(&mut self, labels: &Labels, span: TimeRange) -> Result<()> {
         let (id, mut pairs, mut rest) = (self.next_id, labels.iter(), labels.canonical());
         while pairs.next().is_some() {
             let pair = &rest[..rest.len() - pairs.rest().len()];
             rest = pairs.rest();
-            let Some(runs) = self.segment.get_mut(pair) else {
-                self.segment.insert(pair.into(), vec![[id, id + 1]]);
-                self.segment_bytes += PAIR_BYTES + pair.len();
-                continue;
-            };
-            match runs.last_mut() {
-                Some([_, end]) if *end == id => *end += 1,
-                _ => {
-                    runs.push([id, id + 1]);
-                    // A vector is three quarters full on average.
-                    self.segment_bytes += size_of::<[i32; 2]>() * 4 / 3;
+            self.segment_bytes += match self.segment.get_mut(pair) {
+                Some(series) => series.push(id, span),
+                None => {
+                    self.segment.insert(pair.into(), PairSeries { runs: vec![[id, id + 1]], spans: [span].into() });
+                    PAIR_BYTES + pair.len()
                 }
-            }
+            };
         }
         self.next_id += 1;
         if self.segment_bytes >= self.limits.segment_bytes { self.write_segment() } else { Ok(()) }
@@ -133,15 +169,16 @@ impl<'a, W: Write + Send> PostingsWriter<'a, W> {
     fn write_segment(&mut self) -> Result<()> {
         let segment = std::mem::take(&mut self.segment);
         self.segment_bytes = 0;
-        let mut lists: Vec<PostingsRow<'_>> =
-            segment.iter().filter_map(|(pair, runs)| Some((LabelIter::over(pair).next()?, runs.as_slice()))).collect();
+        let mut lists =
+            Vec::from_iter(segment.iter().filter_map(|(pair, series)| Some((LabelIter::over(pair).next()?, series))));
         lists.sort_unstable_by_key(|(pair, _)| *pair);
         self.header.names.extend(lists.chunk_by(|a, b| a.0.0 == b.0.0).map(|of_name| of_name[0].0.0.to_owned()));
         let (mut bounds, mut group, mut room) = (Vec::new(), Vec::new(), self.limits.group_runs);
-        for (pair, mut runs) in lists {
+        for (pair, series) in lists {
+            let (mut runs, lifespan) = (series.runs.as_slice(), Lifespan::of(&series.spans));
             while !runs.is_empty() {
                 let (now, later) = runs.split_at(runs.len().min(room));
-                group.push((pair, now));
+                group.push(PostingsRow { pair, runs: now, lifespan });
                 (runs, room) = (later, room - now.len());
                 if room == 0 || group.len() == self.limits.group_rows {
                     bounds.push(self.write_group(&group)?);
@@ -159,18 +196,45 @@ impl<'a, W: Write + Send> PostingsWriter<'a, W> {
 
     /// Writes at least one row, and returns the first and the last pair.
     fn write_group(&mut self, rows: &[PostingsRow<'_>]) -> Result<[LabelPair; 2]> {
-        let edges: Vec<i32> = rows.iter().flat_map(|(_, runs)| runs.as_flattened()).copied().collect();
-        let offsets = OffsetBuffer::from_lengths(rows.iter().map(|(_, runs)| 2 * runs.len()));
+        let edges: Vec<i32> = rows.iter().flat_map(|row| row.runs.as_flattened()).copied().collect();
+        let offsets = OffsetBuffer::from_lengths(rows.iter().map(|row| 2 * row.runs.len()));
         let element = Arc::new(Field::new("element", DataType::Int32, false));
+        let times = |end: fn(TimeRange) -> i64| {
+            TimestampMillisecondArray::from_iter_values(rows.iter().map(|row| end(row.lifespan.span)))
+                .with_data_type(timestamp())
+        };
         let columns: Vec<ArrayRef> = vec![
             Arc::new(StringArray::from_iter_values(rows.iter().map(|_| self.block))),
-            Arc::new(StringArray::from_iter_values(rows.iter().map(|((name, _), _)| *name))),
-            Arc::new(StringArray::from_iter_values(rows.iter().map(|((_, value), _)| *value))),
+            Arc::new(StringArray::from_iter_values(rows.iter().map(|row| row.pair.0))),
+            Arc::new(StringArray::from_iter_values(rows.iter().map(|row| row.pair.1))),
             Arc::new(ListArray::try_new(element, offsets, Arc::new(Int32Array::from(edges)), None)?),
+            Arc::new(times(|span| span.start)),
+            Arc::new(times(|span| span.end)),
+            Arc::new(Int64Array::from_iter_values(rows.iter().map(|row| row.lifespan.max_gap as i64))),
         ];
         self.file.write(&RecordBatch::try_new(Arc::new(schema()), columns)?)?;
         self.file.flush()?;
         self.rows += rows.len() as u64;
-        Ok([rows[0].0, rows[rows.len() - 1].0].map(|(name, value)| (name.to_owned(), value.to_owned())))
+        Ok([rows[0].pair, rows[rows.len() - 1].pair].map(|(name, value)| (name.to_owned(), value.to_owned())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn joined_spans_have_the_lifespan_of_all(lives in prop::collection::vec((0..200i64, 0..20i64), 1..60)) {
+            let spans = Vec::from_iter(lives.iter().map(|(born, age)| TimeRange::new(*born, born + age)));
+            let mut series = PairSeries { runs: Vec::new(), spans: SmallVec::new() };
+            for (id, span) in (0..).zip(spans.iter().cycle().take(1000)) {
+                series.push(id, *span);
+            }
+            prop_assert_eq!(Lifespan::of(&series.spans), Lifespan::of(&spans));
+            prop_assert!(series.spans.capacity() <= 8 * spans.len());
+        }
     }
 }

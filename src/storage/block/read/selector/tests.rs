@@ -15,7 +15,8 @@ use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use object_store::{ObjectStore, ObjectStoreExt};
 use parking_lot::Mutex;
 use parquet::arrow::ArrowWriter;
-use parquet::file::metadata::KeyValue;
+use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
+use parquet::file::metadata::{KeyValue, ParquetMetaData};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -47,17 +48,20 @@ static SERIES: LazyLock<Vec<Labels>> = LazyLock::new(|| {
 
 static INDEXED: LazyLock<Files> = LazyLock::new(|| write(&SERIES, Version::V2, 32));
 
-/// The same series with postings, with postings in many segments and row groups, filtered by column, and scanned.
-static BLOCKS: LazyLock<[OpenBlock; 4]> = LazyLock::new(|| {
+/// The same series filtered by column, scanned, with postings, and with postings in many segments and row groups, which
+/// have lifespans or not.
+static BLOCKS: LazyLock<[OpenBlock; 5]> = LazyLock::new(|| {
     let fragmented = with_postings(&postings_writer::schema(), |file| {
         let limits = PostingsLimits { group_rows: 40, group_runs: 100, segment_bytes: 64_000 };
         let mut postings = PostingsWriter::new(file, "block", limits);
-        SERIES.iter().for_each(|labels| postings.push(labels).unwrap());
+        for (id, labels) in (0..).zip(SERIES.iter()) {
+            postings.push(labels, TimeRange::new(time_of(id), time_of(id))).unwrap();
+        }
         postings.finish().unwrap();
     });
     let old = write(&SERIES, Version::V1, 4096);
-    let mut blocks = [&*INDEXED, &fragmented, &old, &old].map(open);
-    blocks[2].max_scanned_series = 0;
+    let mut blocks = [&old, &old, &*INDEXED, &fragmented, &without_lifespans(&fragmented)].map(open);
+    blocks[0].max_scanned_series = 0;
     blocks
 });
 
@@ -87,6 +91,22 @@ fn with_postings(schema: &arrow_schema::Schema, fill: impl FnOnce(&mut ArrowWrit
     let postings = files.iter_mut().find(|(kind, _)| *kind == StoredKind::Postings).unwrap();
     postings.1 = checksums::seal(file.into_inner().unwrap()).unwrap().into();
     files
+}
+
+/// The same postings as release 0.3.0 wrote them.
+fn without_lifespans(files: &Files) -> Files {
+    let (_, bytes) = files.iter().find(|(kind, _)| *kind == StoredKind::Postings).unwrap();
+    let reader = || ParquetRecordBatchReaderBuilder::try_new(bytes.clone()).unwrap();
+    let (footer, columns) = (Arc::clone(reader().metadata()), [0, 1, 2, 3]);
+    with_postings(&reader().schema().project(&columns).unwrap(), |file| {
+        for group in 0..footer.num_row_groups() {
+            let batch = reader().with_row_groups(vec![group]).build().unwrap().next().unwrap().unwrap();
+            file.write(&batch.project(&columns).unwrap()).unwrap();
+            file.flush().unwrap();
+        }
+        let header = footer.file_metadata().key_value_metadata().unwrap().iter().find(|kv| kv.key == HEADER_KEY);
+        file.append_key_value_metadata(header.unwrap().clone());
+    })
 }
 
 async fn open_in(store: Arc<dyn ObjectStore>, files: &Files, cache: &PieceCache) -> OpenBlock {
@@ -120,23 +140,21 @@ fn texts(block: &OpenBlock, label: Option<&str>, matchers: &[Matcher], range: Ti
         found.lock().insert(text.to_owned());
         Ok(())
     };
-    let lookup = TextLookup { label, matchers, range, is_known: &|text| found.lock().contains(text) };
-    block_on(block.label_texts(lookup, &|_| Ok(()), &add)).unwrap();
+    let is_known = |text: &str| found.lock().contains(text);
+    let lookup = TextLookup { label, matchers, range, is_known: &is_known, each: &add, admit: &|_| Ok(()) };
+    block_on(block.label_texts(lookup)).unwrap();
+    // This caller knows all texts and fills the cache. The next one knows none.
+    block_on(block.label_texts(lookup)).unwrap();
+    let expected = std::mem::take(&mut *found.lock());
+    block_on(block.label_texts(lookup)).unwrap();
+    assert_eq!(std::mem::take(&mut *found.lock()), expected);
     // So few series are mostly cheaper to decode than their postings, which must give the same.
     if let Some((series, postings)) = block.series.as_deref().zip(block.postings.as_deref()) {
-        let expected = std::mem::take(&mut *found.lock());
         let postings = Postings::new(postings, series.total_rows()).unwrap();
-        block_on(block.texts_of_postings(series, &postings, lookup, &|_| Ok(()), &add)).unwrap();
+        block_on(block.search_postings(series, &postings, lookup)).unwrap();
         assert_eq!(*found.lock(), expected);
-        if block.tombstones.is_empty() && series.lies_in(range) {
-            // This caller knows all texts, and the next one none.
-            block_on(block.cache_texts_of_postings(series, &postings, lookup, &|_| Ok(()), &add)).unwrap();
-            found.lock().clear();
-            block_on(block.label_texts(lookup, &|_| Ok(()), &add)).unwrap();
-            assert_eq!(*found.lock(), expected);
-        }
     }
-    found.into_inner()
+    expected
 }
 
 fn first_series(block: &OpenBlock, selection: (&[Matcher], TimeRange), limit: usize) -> BTreeSet<Labels> {
@@ -172,7 +190,7 @@ proptest! {
     fn selections_and_look_ups_equal_a_scan(
         matchers in prop::collection::vec(matcher(), 0..4),
         delete in prop::option::weighted(0.2, matcher()),
-        range in select(vec![TimeRange::all(), TimeRange::new(0, 6), TimeRange::new(2, 3)]),
+        range in prop_oneof![Just((-1, 9)), (0..7i64, -1..3i64)].prop_map(|(t, length)| TimeRange::new(t, t + length)),
         label in select(vec![None, Some("pod"), Some("tier"), Some("__name__"), Some("absent")]),
         limit in 1..20usize,
     ) {
@@ -254,20 +272,24 @@ fn a_half_full_cache_keeps_postings_only_once_several_selectors_need_them() {
     assert!(2 * second < third, "{second} and {third}");
 }
 
+/// A matcher of pods that counts its `tests` of values: each asks whether it is cancelled.
+fn counting(tests: &Arc<AtomicUsize>, pattern: &str) -> Matcher {
+    let tests = Arc::clone(tests);
+    let count: CancelCheck = Arc::new(move || {
+        tests.fetch_add(1, Ordering::Relaxed);
+        false
+    });
+    Matcher::new("pod", MatchOp::Regex, pattern).unwrap().until(&count)
+}
+
 #[test]
 fn a_pattern_is_tested_only_on_the_values_that_it_may_select() {
     let block = open(&INDEXED);
     let patterns =
         [("p1|p250|x", 0), ("|p1|p250", 0), (".*77", 3), (".*77[0-9]*", 3), ("p[12]7.+", 22), ("p17.+|p28.+", 22)];
     for (pattern, values) in patterns {
-        // Each test of a value asks whether it is cancelled.
         let tests = Arc::new(AtomicUsize::new(0));
-        let counter = Arc::clone(&tests);
-        let count: CancelCheck = Arc::new(move || {
-            counter.fetch_add(1, Ordering::Relaxed);
-            false
-        });
-        let matchers = [Matcher::new("pod", MatchOp::Regex, pattern).unwrap().until(&count)];
+        let matchers = [counting(&tests, pattern)];
         let candidates = block_on(block.cursor(&matchers)).unwrap().remaining();
         // The empty value, and the check before the result is cached.
         assert_eq!(tests.load(Ordering::Relaxed), values + 2, "{pattern}");
@@ -276,19 +298,47 @@ fn a_pattern_is_tested_only_on_the_values_that_it_may_select() {
 }
 
 #[test]
-fn values_in_a_part_of_the_time_need_the_labels_of_series_only_for_a_cached_answer() {
-    let block = open(&INDEXED);
-    assert_eq!(texts(&block, Some("__name__"), &[], TimeRange::new(0, 5)).len(), 3);
-    let file = block.series.as_deref().unwrap();
-    let has_labels = || [0, 1024].iter().any(|id| file.cache().get::<SeriesGroup>(file.key(*id)).is_some());
-    assert!(!has_labels());
+fn values_in_a_part_of_the_time_need_no_labels_of_series_and_with_lifespans_no_times() {
+    for (files, reads_series) in [(&*INDEXED, false), (&without_lifespans(&INDEXED), true)] {
+        let block = open(files);
+        assert_eq!(texts(&block, Some("__name__"), &[], TimeRange::new(2, 3)).len(), 3);
+        let file = block.series.as_deref().unwrap();
+        assert!(file.cache().get::<SeriesGroup>(file.key(0)).is_none());
+        assert_eq!(file.cache().get::<ParquetMetaData>(file.key(0)).is_some(), reads_series);
+    }
+}
 
-    // Most pods have no witness, and proving that again would cost more than a cached answer.
-    let pods = || texts(&block, Some("pod"), &[], TimeRange::new(2, 2));
-    let first = pods();
-    assert!(!has_labels());
-    assert_eq!(pods(), first);
-    assert!(has_labels());
+#[test]
+fn a_series_that_does_not_match_is_no_witness() {
+    // Each pod has a series in each metric, at different times.
+    let (matchers, range) = ([Matcher::equal("__name__", "a")], TimeRange::new(0, 0));
+    for block in BLOCKS.iter() {
+        assert_eq!(texts(block, Some("pod"), &matchers, range).len(), 300usize.div_ceil(7));
+    }
+}
+
+#[test]
+fn ranges_share_a_cached_answer_only_if_they_cut_the_block_alike() {
+    let block = open(&INDEXED);
+    let tests = Arc::new(AtomicUsize::new(0));
+    let matchers = [counting(&tests, "p1.*")];
+    // Returns the number of pods, and whether the look-up has tested any.
+    let pods = |start: i64, end: i64| {
+        let (before, found) = (tests.load(Ordering::Relaxed), AtomicUsize::new(0));
+        let each = |_: &str| -> Result<()> {
+            found.fetch_add(1, Ordering::Relaxed);
+            Ok(())
+        };
+        let (label, range) = (Some("pod"), TimeRange::new(start, end));
+        let lookup =
+            TextLookup { label, matchers: &matchers, range, is_known: &|_| false, each: &each, admit: &|_| Ok(()) };
+        block_on(block.label_texts(lookup)).unwrap();
+        (found.into_inner(), tests.load(Ordering::Relaxed) > before)
+    };
+    assert_eq!([pods(0, 6), pods(-5, 7), pods(-1, 99)], [(111, true), (111, true), (111, false)]);
+    let (late, _) = pods(6, 6);
+    assert!(late < 111);
+    assert_eq!([pods(6, 7), pods(6, 99)], [(late, true), (late, false)]);
 }
 
 #[test]
