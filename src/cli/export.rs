@@ -166,7 +166,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             })?;
             Reader::Table(Box::new(source), &runtime)
         }
-        None => Reader::Node(&client, &runtime),
+        None => Reader::Node(&client),
     };
     let (format, selection) = (args.format()?, Selection { reader: &reader, selectors: &selectors, range });
     let is_hidden = reader.next_samples(&selectors, range)?.exceeds_lookback;

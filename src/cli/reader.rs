@@ -23,12 +23,12 @@ use metrolith_model::{Labels, Matcher, TimeRange};
 use metrolith_query::evaluation::offline::TableSource;
 use metrolith_query::lookups::export::page::SeriesPage;
 use metrolith_query::lookups::export::places::Place;
-use metrolith_query::lookups::export::scan::{SeriesScan, WholeSeries};
+use metrolith_query::lookups::export::scan::WholeSeries;
 use metrolith_query::lookups::export::{NextSamples, Position, RollupPage};
 use metrolith_storage::block::rollup_line::RollupLine;
 
 pub(super) enum Reader<'a> {
-    Node(&'a RetryingClient<'a>, &'a Runtime),
+    Node(&'a RetryingClient<'a>),
     Table(Box<TableSource>, &'a Runtime),
 }
 
@@ -55,7 +55,7 @@ impl Reader<'_> {
         for matchers in selectors {
             let next = match self {
                 Self::Table(source, runtime) => runtime.wait_for(source.export(matchers, range).next_samples())?,
-                Self::Node(client, _) => {
+                Self::Node(client) => {
                     client.data(Method::GET, &format!("export/next?{}", form(matchers, range, None)))?
                 }
             };
@@ -89,21 +89,20 @@ impl Reader<'_> {
         range: TimeRange,
         each: &mut EachSeries<'_>,
     ) -> anyhow::Result<()> {
-        let (Self::Node(_, runtime) | Self::Table(_, runtime)) = self;
-        let mut read = |mut scan: SeriesScan| -> anyhow::Result<()> {
-            while let Some(series) = runtime.wait_for(scan.next())? {
-                each(series)?;
-            }
-            Ok(())
-        };
         let client = match self {
-            Self::Table(source, _) => return read(runtime.wait_for(source.export(matchers, range).scan(None))?),
-            Self::Node(client, _) => client,
+            Self::Table(source, runtime) => {
+                let mut scan = runtime.wait_for(source.export(matchers, range).scan(None))?;
+                while let Some(series) = runtime.wait_for(scan.next())? {
+                    each(series)?;
+                }
+                return Ok(());
+            }
+            Self::Node(client) => client,
         };
         let mut after = None;
         loop {
             let page = series_page(client, matchers, range, after)?;
-            read(runtime.wait_for(page.scan())?)?;
+            page.for_each(&mut *each)?;
             after = page.next;
             if after.is_none() {
                 return Ok(());
@@ -137,7 +136,7 @@ impl Reader<'_> {
             Self::Table(source, runtime) => {
                 Ok(runtime.wait_for(source.export(matchers, range).rollups(from, &|_, _| true))?)
             }
-            Self::Node(client, _) => {
+            Self::Node(client) => {
                 let path =
                     format!("export/rollups?{}", form(matchers, range, Some(("from", serde_json::to_string(&from)?))));
                 Ok(serde_json::from_slice::<Reply<_>>(&client.send(Method::GET, &path, Bytes::new())?)?.data)
@@ -148,7 +147,7 @@ impl Reader<'_> {
     /// Only nodes keep it.
     pub(super) fn metadata(&self) -> anyhow::Result<MetadataByFamily> {
         match self {
-            Self::Node(client, _) => client.data(Method::GET, "metadata").context("reading the metadata"),
+            Self::Node(client) => client.data(Method::GET, "metadata").context("reading the metadata"),
             Self::Table(..) => Ok(MetadataByFamily::default()),
         }
     }

@@ -576,7 +576,7 @@ paths:
     post:
       tags: [status]
       operationId: export_series
-      summary: 'A page of whole series, as the Parquet `files` of a block in Base64. The last page has no `next`. The parameters may also come as a form'
+      summary: 'A page of whole `series`, in an encoding that `metrolith export` reads. The last page has no `next`. The parameters may also come as a form'
       parameters:
       - *p_tenant
       - {name: 'match[]', in: query, required: true, description: One selector, schema: {type: string}}

@@ -119,7 +119,7 @@ pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
     let (from, to) = (status(source, &id)?.registration, status(target, &id)?.registration);
     let (id, stays_in_tenant) = (id_of(&[&id, &from.tenant]), from.tenant == to.tenant);
     ensure!(args.relabel.is_some() || !stays_in_tenant, "the series are in tenant {} already", to.tenant);
-    let (old, new, period_ms) = (Reader::Node(source, &runtime), Reader::Node(target, &runtime), to.period_ms());
+    let (old, new, period_ms) = (Reader::Node(source), Reader::Node(target), to.period_ms());
     let renaming = Renaming { source, target, old, new, selector, range, naming, id, stays_in_tenant, period_ms };
     renaming.check_range(args.end.is_none())?;
     let (found, superseded, losses) = renaming.copy(args.yes)?;

@@ -5,6 +5,7 @@
 //!
 //! *Not here:* the format of rollups (`transfer::rollups`), the command (`cli::export`).
 
+mod codec;
 pub mod page;
 pub mod places;
 pub mod scan;

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 
 use axum::extract::State;
 use axum::response::Response;
+use bytes::Bytes;
 use futures::FutureExt;
 
 use super::blocked;
 use crate::http::app::App;
 use crate::http::params::Params;
-use crate::http::reply::{ApiError, ErrorType, success};
+use crate::http::reply::{ApiError, ErrorType, enveloped, success};
 use crate::http::restriction::AsReader;
 use crate::http::tenant::Tenant;
 use metrolith_model::error::{Error, Kind};
@@ -70,7 +71,11 @@ pub(super) async fn series(
         async move { querier.series_page(&active.job.tenant, (&matchers, range), after.as_ref(), &active.budget).await }
             .boxed()
     });
-    Ok(success(&found.await.map_err(|e| ApiError::of(&e))?.value))
+    let found = found.await.map_err(|e| ApiError::of(&e))?;
+    // Looking for HTML in megabytes of Base64 would take a tenth of the export.
+    let page = serde_json::to_vec(&found.value);
+    let page = page.map_err(|e| ApiError::new(ErrorType::Internal, format!("encode a page: {e}")))?;
+    Ok(enveloped(Bytes::from(page), &[], &[], found.active))
 }
 
 /// `GET /api/v1/export/rollups`.

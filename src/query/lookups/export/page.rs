@@ -1,48 +1,41 @@
-//! Sends whole series to a client, a page at a time. A page is a block, so it loses nothing that a table holds.
+//! Sends whole series to a client, a page at a time. A page loses nothing that a table holds.
 //!
 //! *Invariants:* a page begins after the labels with which the last one ended, so it needs no state on the node, and
 //! flushes and compactions between pages change nothing.
 //!
-//! *Not here:* merging heads and blocks (`scan`), HTTP (`api::http::query::export`).
+//! *Not here:* merging heads and blocks (`scan`), the bytes of a series (`codec`), HTTP (`api::http::query::export`).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::io::{Read, Write};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use object_store::ObjectStoreExt;
-use object_store::memory::InMemory;
-use object_store::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::Export;
-use super::scan::{Encoded, Part, SeriesScan, WholeSeries};
-use crate::error::storage_error;
+use super::codec::{put_series, read_series};
+use super::scan::{Encoded, Part, SeriesScan, WholeSeries, in_block_order};
 use crate::jobs::budget::{QueryBudget, cancellable};
 use crate::querier::Querier;
 use crate::remote::wire::HeadQuery;
 use metrolith_catalog::store::catalog::Block;
+use metrolith_model::codec::ByteReader;
 use metrolith_model::error::{Error, Kind};
-use metrolith_model::label_ranks::arrange;
-use metrolith_model::labels::series_hash;
-use metrolith_model::time::DAY_MS;
-use metrolith_model::{BlockName, Labels, Matcher, TenantId, TimeRange};
-use metrolith_storage::block::{
-    BlockFooters, BlockWriter, OpenBlock, PieceCache, Scratch, SeriesInput, StoredFile, StoredKind, WriterOptions,
-    order,
-};
+use metrolith_model::{Labels, Matcher, TenantId, TimeRange};
+use metrolith_storage::block::order;
 use metrolith_storage::head::{HeadPartKind, HeadReader, HeadSeries};
 
-/// A page ends once its series take this much when they are decoded, which takes about a second, or with this many.
-const PAGE_BYTES: usize = 128 << 20;
-const PAGE_SERIES: usize = 1 << 16;
-/// The memory of a page's writer. The scan and the encoded page take about as much.
-const WRITER_BYTES: usize = 32 << 20;
+/// A page ends once its series take this much when they are decoded, which takes about a second.
+const DECODED_BYTES: usize = 512 << 20;
+/// Or once they take this much encoded. With its compressed copies, the page takes up to three times as much.
+const ENCODED_BYTES: usize = 24 << 20;
+/// Or with this many.
+const PAGE_SERIES: usize = if cfg!(test) { 3 } else { 1 << 16 };
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct SeriesPage {
-    /// The Parquet files of a block by their kind, in Base64.
-    pub files: BTreeMap<String, String>,
+    /// Encoded by `codec`, then in Snappy's frame format, which has checksums, then in Base64.
+    series: String,
     /// The labels after which the next page begins; `None` on the last.
     pub next: Option<BTreeMap<String, String>>,
 }
@@ -55,7 +48,7 @@ impl Querier {
         after: Option<&Labels>,
         budget: &QueryBudget,
     ) -> Result<SeriesPage, Error> {
-        let Some(range) = budget.visible(range) else { return Ok(SeriesPage::default()) };
+        let Some(range) = budget.visible(range) else { return SeriesPage::new(&[], None) };
         let (local, matchers) = (self.barrier().await, cancellable(matchers, budget));
         let query = |kind| HeadQuery { tenant, kind, reduction: None, matchers: &matchers, range };
         // Exemplars come first: one that leaves a head meanwhile is in the blocks that are listed after it.
@@ -85,83 +78,118 @@ impl Querier {
             }));
         }
         let (parts, last) = first_parts(parts, after);
-        budget.charge(2 * WRITER_BYTES as u64)?;
+        budget.charge(3 * ENCODED_BYTES as u64)?;
         let export = Export { blocks, readers: &self.blocks, budget, matchers, range, unflushed: Default::default() };
-        SeriesPage::write(export.scan(after).await?.with_heads(parts), last, tenant, budget).await
+        SeriesPage::write(export.scan(after).await?.with_heads(parts), last, budget).await
     }
 }
 
 /// Sorts the parts of as many series `after` some labels as a page can have. If there are more, also returns the last.
-fn first_parts(parts: Vec<Part>, after: Option<&Labels>) -> (Vec<Part>, Option<Labels>) {
-    let after = after.map(order::Key::new);
-    let keys = parts.iter().map(|part| order::Key::new(&part.labels)).zip(0u32..);
-    let mut keys = Vec::from_iter(keys.filter(|(key, _)| after.as_ref().is_none_or(|after| key > after)));
-    let mut last = None;
-    if keys.len() > PAGE_SERIES {
-        let (key, at) = keys.select_nth_unstable(PAGE_SERIES).1.clone();
-        keys.retain(|(other, _)| *other <= key);
-        last = Some(parts[at as usize].labels.clone());
+fn first_parts(mut parts: Vec<Part>, after: Option<&Labels>) -> (Vec<Part>, Option<Labels>) {
+    if let Some(after) = after.map(order::Key::new) {
+        parts.retain(|part| order::Key::new(&part.labels) > after);
     }
-    keys.sort_unstable();
-    let order = Vec::from_iter(keys.into_iter().map(|(_, at)| at));
-    (arrange(parts, &order), last)
+    let mut parts = in_block_order(parts);
+    let last = parts.get(PAGE_SERIES).map(|part| part.labels.clone());
+    if let Some(last) = &last {
+        let of_last = parts[PAGE_SERIES..].iter().take_while(|part| part.labels == *last).count();
+        parts.truncate(PAGE_SERIES + of_last);
+    }
+    (parts, last)
 }
 
 impl SeriesPage {
     /// Takes series from `scan` until the page is full, but none after `last`.
-    async fn write(
-        mut scan: SeriesScan,
-        last: Option<Labels>,
-        tenant: &TenantId,
-        budget: &QueryBudget,
-    ) -> Result<Self, Error> {
-        let options = WriterOptions::flush(BlockName("page".into())).spanning(DAY_MS).for_tenant(tenant);
-        let (options, scratch) =
-            (WriterOptions { level: 1, series_level: 1, ..options }, Scratch::default().with_budget(WRITER_BYTES));
-        let mut writer = BlockWriter::spooled(options, scratch).map_err(storage_error)?;
-        let (mut next, mut bytes, mut count) = (last.clone(), 0, 0);
+    async fn write(mut scan: SeriesScan, last: Option<Labels>, budget: &QueryBudget) -> Result<Self, Error> {
+        let (mut encoded, mut decoded_bytes, mut count) = (Vec::new(), 0, 0);
+        let mut next = last.clone();
         while let Some(series) = scan.next().await? {
-            let WholeSeries { labels, samples, exemplars } = &series;
-            if last.as_ref().is_some_and(|last| order::compare(labels, last).is_gt()) {
+            let labels = series.labels.clone();
+            if last.as_ref().is_some_and(|last| order::compare(&labels, last).is_gt()) {
                 break;
             }
             budget.check()?;
-            let hash = series_hash(tenant.as_str(), labels.canonical());
-            writer.push(SeriesInput { labels, hash, samples, exemplars }).map_err(storage_error)?;
-            (bytes, count) = (bytes + series.bytes(), count + 1);
-            if bytes >= PAGE_BYTES || count == PAGE_SERIES {
-                next = Some(series.labels);
+            decoded_bytes += series.bytes();
+            count += 1;
+            put_series(&mut encoded, series)?;
+            if decoded_bytes >= DECODED_BYTES || encoded.len() >= ENCODED_BYTES || count == PAGE_SERIES {
+                next = Some(labels);
                 break;
             }
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
-        let mut files = BTreeMap::new();
-        for file in writer.close().map_err(storage_error)?.files {
-            let content =
-                file.content.into_bytes().map_err(|e| Error::new(Kind::Internal, format!("encode a page: {e}")))?;
-            files.insert(file.kind.to_string(), BASE64_STANDARD.encode(content));
-        }
-        let pairs = |labels: Labels| labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        Ok(Self { files, next: next.map(pairs) })
+        Self::new(&encoded, next)
     }
 
-    /// Opens a page that a node has sent.
-    pub async fn scan(&self) -> Result<SeriesScan, Error> {
-        let damaged =
-            |reason: String| Error::new(Kind::Corrupt, format!("the node's page of series cannot be read: {reason}"));
-        let (store, mut files) = (Arc::new(InMemory::new()), Vec::new());
-        for (name, content) in &self.files {
-            let kind = StoredKind::parse(name).ok_or_else(|| damaged(format!("unknown kind of file {name:?}")))?;
-            let (path, content) =
-                (Path::from(name.as_str()), BASE64_STANDARD.decode(content).map_err(|e| damaged(e.to_string()))?);
-            files.push(StoredFile::new(kind, path.clone(), content.len() as u64));
-            store.put(&path, content.into()).await.map_err(|e| damaged(e.to_string()))?;
+    fn new(encoded: &[u8], next: Option<Labels>) -> Result<Self, Error> {
+        let compressed = compress(encoded).map_err(|e| Error::new(Kind::Internal, format!("compress a page: {e}")))?;
+        let pairs = |labels: Labels| labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        Ok(Self { series: BASE64_STANDARD.encode(compressed), next: next.map(pairs) })
+    }
+
+    /// Calls `each` with the series of a page that a node has sent.
+    pub fn for_each<E: From<Error>>(&self, mut each: impl FnMut(WholeSeries) -> Result<(), E>) -> Result<(), E> {
+        let damaged = |reason: &dyn std::fmt::Display| {
+            Error::new(Kind::Corrupt, format!("the node's page of series cannot be read: {reason}"))
+        };
+        let compressed = BASE64_STANDARD.decode(&self.series).map_err(|e| damaged(&e))?;
+        let mut encoded = Vec::new();
+        snap::read::FrameDecoder::new(compressed.as_slice()).read_to_end(&mut encoded).map_err(|e| damaged(&e))?;
+        let mut reader = ByteReader::new(&encoded);
+        while !reader.is_empty() {
+            each(read_series(&mut reader).map_err(|e| damaged(&e))?)?;
         }
-        let footers = BlockFooters::open(store, files).await.map_err(storage_error)?;
-        let (mut scan, block) =
-            (SeriesScan::new(Vec::new(), TimeRange::all()), OpenBlock::new(&footers, &PieceCache::new(WRITER_BYTES)));
-        scan.add_block(block, (0, 0), None).await.map_err(storage_error)?;
-        Ok(scan)
+        Ok(())
+    }
+}
+
+/// Neighbouring series repeat most of their labels, which the gzip of HTTP would not find in Base64.
+fn compress(encoded: &[u8]) -> std::io::Result<Vec<u8>> {
+    let mut encoder = snap::write::FrameEncoder::new(Vec::new());
+    encoder.write_all(encoded)?;
+    encoder.into_inner().map_err(|e| e.into_error())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use metrolith_model::chunk::ChunkCursor;
+
+    #[tokio::test]
+    async fn pages_have_each_series_once_with_all_its_parts() {
+        let labels = |n: i64| Labels::from_pairs([("pod", n.to_string())]);
+        // Series n has n % 3 + 1 parts, as after reshards.
+        let times = |n: i64| 0..=n % 3;
+        let part = |n: i64, t: i64| {
+            let samples = Some(Encoded::Head(ChunkCursor::of_floats(&[t], &[1.0])));
+            Part { labels: labels(n), rank: (t as u64, 0), samples, exemplars: Vec::new() }
+        };
+        let (mut after, mut found) = (None, Vec::new());
+        loop {
+            let parts = (0..10).rev().flat_map(|n| times(n).map(move |t| part(n, t)));
+            let (parts, last) = first_parts(parts.collect(), after.as_ref());
+            let scan = SeriesScan::new(Vec::new(), TimeRange::all()).with_heads(parts);
+            let page = SeriesPage::write(scan, last, &QueryBudget::unlimited()).await.unwrap();
+            let add = |series: WholeSeries| {
+                found.push((series.labels, series.samples.timestamps));
+                Ok::<_, Error>(())
+            };
+            page.for_each(add).unwrap();
+            let Some(next) = &page.next else { break };
+            after = Some(Labels::from_pairs(next));
+        }
+        assert_eq!(found, Vec::from_iter((0..10).map(|n| (labels(n), Vec::from_iter(times(n))))));
+    }
+
+    #[test]
+    fn an_empty_page_is_read_and_a_damaged_one_is_refused() {
+        let read = |series: String| SeriesPage { series, next: None }.for_each(|_| Ok::<_, Error>(()));
+        read(SeriesPage::new(&[], None).unwrap().series).unwrap();
+        // A series without labels and samples.
+        let mut compressed = compress(&[0; 4]).unwrap();
+        read(BASE64_STANDARD.encode(&compressed)).unwrap();
+        *compressed.last_mut().unwrap() ^= 1;
+        assert_eq!(read(BASE64_STANDARD.encode(&compressed)).unwrap_err().kind, Kind::Corrupt);
     }
 }

@@ -13,7 +13,9 @@ use metrolith_ingest::compact::merge::merge_samples;
 use metrolith_model::chunk::ChunkCursor;
 use metrolith_model::cold::ColdSort;
 use metrolith_model::error::{Error, HasKind};
+use metrolith_model::label_ranks::arrange;
 use metrolith_model::{Columns, Exemplar, Labels, Matcher, TimeRange};
+use metrolith_storage::block::ranks::block_order;
 use metrolith_storage::block::{self, ExemplarScan, OpenBlock, PackedSeries, SeriesCursor, SeriesRow, order};
 
 /// Smaller batches would decode the same pages again and again.
@@ -87,12 +89,7 @@ impl SeriesScan {
         Self { of_heads: parts.into(), ..self }
     }
 
-    pub(super) async fn add_block(
-        &mut self,
-        reader: OpenBlock,
-        rank: (u64, u64),
-        after: Option<&Labels>,
-    ) -> block::Result<()> {
+    async fn add_block(&mut self, reader: OpenBlock, rank: (u64, u64), after: Option<&Labels>) -> block::Result<()> {
         let mut candidates = reader.cursor(&self.matchers).await?;
         if let Some(after) = after.filter(|_| candidates.remaining() > 0) {
             candidates.skip_to(first_id_after(&reader, after).await?);
@@ -143,9 +140,11 @@ impl SeriesScan {
         let is_due = |labels: &Labels| last.as_ref().is_none_or(|last| order::compare(labels, last).is_le());
         let due = self.of_heads.partition_point(|part| is_due(&part.labels));
         let mut parts = Vec::from_iter(self.of_heads.drain(..due));
+        let mut sources = usize::from(due > 0);
         for input in &mut self.blocks {
             let due = input.rows.partition_point(|row| is_due(&row.labels));
             let rows = Vec::from_iter(input.rows.drain(..due));
+            sources += usize::from(due > 0);
             let mut packed =
                 input.reader.fetch_series(&rows, self.range.into(), &|_| Ok(())).await?.into_iter().peekable();
             for row in rows {
@@ -154,8 +153,7 @@ impl SeriesScan {
                 parts.push(Part { labels: row.labels, rank: input.rank, samples, exemplars });
             }
         }
-        parts.sort_by(|a, b| order::compare(&a.labels, &b.labels));
-        self.fetched = parts.into();
+        self.fetched = if sources > 1 { in_block_order(parts) } else { parts }.into();
         Ok(())
     }
 }
@@ -171,6 +169,11 @@ impl Encoded {
             }
         }
     }
+}
+
+pub(super) fn in_block_order(parts: Vec<Part>) -> Vec<Part> {
+    let order = block_order(&Vec::from_iter(parts.iter().map(|part| &part.labels)));
+    arrange(parts, &order)
 }
 
 async fn first_id_after(block: &OpenBlock, labels: &Labels) -> block::Result<u32> {
