@@ -6,11 +6,11 @@
 //! *Not here:* samples and bytes (`query::stats::usage`).
 
 use futures::FutureExt;
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashSet;
 use parking_lot::Mutex;
 
-use crate::jobs::budget::ChargeGuard;
-use crate::jobs::budget::{BatchedCharge, QueryBudget, cancellable};
+use super::tally::{SERIES_HASH_BYTES, Tally};
+use crate::jobs::budget::{ChargeGuard, QueryBudget, cancellable};
 use crate::lookups::lookup::{branches, distinct_selectors};
 use crate::querier::Querier;
 use crate::remote::wire::HeadQuery;
@@ -24,9 +24,6 @@ use metrolith_storage::head::{HeadPartKind, HeadReader, Reduction};
 
 /// Up to this many metrics are selected by name. For more, all series are scanned.
 const MAX_SELECTED_NAMES: usize = 1000;
-
-/// The worst-case memory of a hash in a set that is growing.
-pub(super) const SERIES_HASH_BYTES: u64 = 32;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MetricSeries {
@@ -70,7 +67,7 @@ impl Querier {
         budget.check()
     }
 
-    /// For each of `names`, counts the series that match any selector and may have a sample in `range`.
+    /// For each of `names`, which are distinct, counts the series that match any selector and may have a sample in `range`.
     #[metrolith_macros::boxed]
     pub async fn metric_series(
         &self,
@@ -79,17 +76,16 @@ impl Querier {
         (selectors, range): (&[Vec<Matcher>], TimeRange),
         budget: &QueryBudget,
     ) -> Result<Vec<MetricSeries>, Error> {
-        budget.charge((names.len() * (size_of::<MetricSeries>() + 3 * size_of::<(&str, usize)>())) as u64)?;
-        let mut found = vec![MetricSeries::default(); names.len()];
-        let Some(range) = budget.visible(range).filter(|_| !names.is_empty()) else { return Ok(found) };
-        let positions: HashMap<&str, usize> = names.iter().copied().zip(0..).collect();
-        let (mut seen, mut charges) = (HashSet::new(), BatchedCharge::new(budget));
+        let Some(range) = budget.visible(range).filter(|_| !names.is_empty()) else {
+            return Ok(vec![MetricSeries::default(); names.len()]);
+        };
+        let mut tally = Tally::<Option<i64>>::new(budget);
+        names.iter().try_for_each(|name| tally.find_or_add(name).map(drop))?;
         let mut add = |name: &str, hash: u64, last_ms: Option<i64>| {
-            let Some(metric) = positions.get(name).map(|at| &mut found[*at]) else { return budget.check() };
-            let is_new = seen.insert(hash);
-            metric.series += u64::from(is_new);
-            metric.newest_ms = metric.newest_ms.max(last_ms);
-            charges.charge(if is_new { SERIES_HASH_BYTES } else { 0 })
+            let Some(position) = tally.find(name) else { return budget.check() };
+            let newest_ms = tally.count(position, Some(hash))?;
+            *newest_ms = last_ms.max(*newest_ms);
+            Ok(())
         };
         let (local, by_name) = (self.barrier().await.sequential(), cancellable(name_matcher(names).as_slice(), budget));
         for branch in branches(tenant, distinct_selectors(selectors, budget), budget) {
@@ -122,7 +118,7 @@ impl Querier {
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
-        Ok(found)
+        Ok(tally.into_rows().iter().map(|row| MetricSeries { series: row.series(), newest_ms: row.sums }).collect())
     }
 }
 

@@ -10,6 +10,7 @@ pub mod reads;
 pub mod reduction;
 pub mod slow;
 pub mod statistics;
+mod tally;
 pub mod tenant_load;
 pub mod top;
 pub mod usage;

@@ -12,7 +12,7 @@ use futures::FutureExt;
 use hashbrown::HashMap;
 use hashbrown::hash_map::EntryRef;
 
-use super::metric_series::SERIES_HASH_BYTES;
+use super::tally::SERIES_HASH_BYTES;
 use crate::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use crate::querier::Querier;
 use crate::remote::wire::HeadQuery;

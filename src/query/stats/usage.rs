@@ -11,14 +11,14 @@
 //!
 //! *Not here:* the share of a series in a block (`block::read::usage`), sorting and JSON (`api::http::status::usage`).
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use hashbrown::hash_map::EntryRef;
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 
-use super::metric_series::SERIES_HASH_BYTES;
+use super::tally::Tally;
 use crate::error::storage_error;
 use crate::jobs::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use crate::querier::Querier;
@@ -134,32 +134,28 @@ struct UsageCounter<'a> {
     usage: &'a mut Usage,
     tenant: &'a TenantId,
     request: &'a UsageRequest,
-    /// The hashes of the series counted so far.
-    seen: HashSet<u64>,
+    rows: Tally<'a, UsageRow>,
     charges: BatchedCharge<'a>,
 }
 
 impl<'a> UsageCounter<'a> {
     fn new(usage: &'a mut Usage, tenant: &'a TenantId, request: &'a UsageRequest, budget: &'a QueryBudget) -> Self {
-        Self { usage, tenant, request, seen: HashSet::new(), charges: BatchedCharge::new(budget) }
-    }
-
-    fn row(&mut self, name: &str) -> Result<&mut UsageRow, Error> {
-        let row = self.usage.rows.entry_ref(name);
-        // A map that grows briefly holds its entries three times.
-        let bytes = if let EntryRef::Vacant(_) = row { 3 * size_of::<(String, UsageRow)>() + name.len() } else { 0 };
-        self.charges.charge(bytes as u64)?;
-        Ok(row.or_default())
+        Self { usage, tenant, request, rows: Tally::new(budget), charges: BatchedCharge::new(budget) }
     }
 
     /// Counts a series unless it was seen before, and returns its row.
     fn series_row(&mut self, value: &str, hash: u64) -> Result<&mut UsageRow, Error> {
-        let is_new = self.request.opens_blocks() && self.seen.insert(hash);
-        self.charges.charge(if is_new { SERIES_HASH_BYTES } else { 0 })?;
-        let (tenant, request) = (self.tenant, self.request);
-        let row = self.row(if request.label.is_some() { value } else { tenant.as_str() })?;
-        row.series += u64::from(is_new);
-        Ok(row)
+        let position =
+            self.rows.find_or_add(if self.request.label.is_some() { value } else { self.tenant.as_str() })?;
+        self.rows.count(position, self.request.opens_blocks().then_some(hash))
+    }
+
+    fn finish(self) {
+        let rows = self.rows.into_rows().into_iter();
+        self.usage.rows.extend(rows.map(|row| {
+            let series = row.series();
+            (row.value, UsageRow { series, ..row.sums })
+        }));
     }
 
     /// Adds the volume of a span to its days, and returns the part that lies in the range.
@@ -173,10 +169,11 @@ impl<'a> UsageCounter<'a> {
         self.usage.has_divided_days |= first_day != last_day;
         for start in (first_day..=last_day).map(|day| day.saturating_mul(DAY_MS)) {
             let part = TimeRange::new(start.max(counted.start), start.saturating_add(DAY_MS - 1).min(counted.end));
-            if !self.usage.days.contains_key(&start) {
+            let day = self.usage.days.entry(start);
+            if let Entry::Vacant(_) = day {
                 self.charges.charge(2 * size_of::<(i64, Volume)>() as u64)?;
             }
-            self.usage.days.entry(start).or_default().add(&volume, length(part) / length(span));
+            day.or_default().add(&volume, length(part) / length(span));
         }
         in_range.add(&volume, length(counted) / length(span));
         Ok(in_range)
@@ -196,8 +193,9 @@ impl<'a> UsageCounter<'a> {
 
     fn add_whole_block(&mut self, block: &Block) -> Result<(), Error> {
         let volume = Volume::in_block(block, block.tags.samples, block.bytes() as f64);
-        let (volume, tenant) = (self.add_to_days(block.tags.range, volume)?, self.tenant);
-        self.row(tenant.as_str())?.volume.add(&volume, 1.0);
+        let volume = self.add_to_days(block.tags.range, volume)?;
+        let position = self.rows.find_or_add(self.tenant.as_str())?;
+        self.rows.count(position, None)?.volume.add(&volume, 1.0);
         Ok(())
     }
 
@@ -251,7 +249,6 @@ impl Querier {
             let counted = self.count_usage(&local, counter, budget).await;
             budget.check()?;
             if let Err(error) = counted {
-                usage.rows.remove(tenant.as_str());
                 usage.days = days_before;
                 usage.failed.push((tenant.clone(), error));
             }
@@ -278,7 +275,9 @@ impl Querier {
         let blocks: Vec<Arc<Block>> = [blocks.raw, blocks.rollups].concat();
         counter.usage.has_pending_deletes |= blocks.iter().any(|block| block.has_pending_deletes());
         if !request.opens_blocks() {
-            return blocks.iter().try_for_each(|block| counter.add_whole_block(block));
+            blocks.iter().try_for_each(|block| counter.add_whole_block(block))?;
+            counter.finish();
+            return Ok(());
         }
         let open = |block: Arc<Block>| async move {
             let (reader, mut charge) = (self.blocks.open_lazily(&block).await?, ChargeGuard::new(budget));
@@ -293,6 +292,7 @@ impl Querier {
         while let Some((block, reader, shares, _charge)) = opened.try_next().await? {
             counter.add_block_series(&block, &reader, &shares).await?;
         }
+        counter.finish();
         Ok(())
     }
 }
