@@ -213,6 +213,7 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
+    use crate::head::reduced::ChunkSpan;
     use crate::head::{HeadOptions, HeadPartKind, PartReader, Reduction};
     use metrolith_model::labels::series_hash;
     use metrolith_model::matcher::all_match;
@@ -293,6 +294,12 @@ mod tests {
                 ends
             });
             prop_assert_eq!((own.len(), own), (series.len(), of_part));
+
+            for (_, series) in head.slab.iter() {
+                let mut spans = Vec::new();
+                series.spans_in(selection.1, &mut spans);
+                prop_assert_eq!(spans, Vec::from_iter(series.chunks_in(selection.1).iter().map(ChunkSpan::of)));
+            }
 
             let part = sent(&head, (HeadPartKind::Labels, Some(Reduction::First(limit))), selection);
             let first = BTreeSet::from_iter(part.slab.iter().map(|(_, series)| part.labels_of(series)));

@@ -44,7 +44,7 @@ impl LabelPairs {
 }
 
 /// One or more chunks of a series.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkSpan {
     pub range: TimeRange,
     pub samples: u64,

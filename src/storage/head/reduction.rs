@@ -33,7 +33,7 @@ impl HeadReader<'_> {
         let (ids, mut spans) = (self.matching(matchers), Vec::<ChunkSpan>::new());
         self.for_each_series(&ids, |head, tenant, series| {
             spans.clear();
-            spans.extend(series.chunks_in(range).iter().map(ChunkSpan::of));
+            series.spans_in(range, &mut spans);
             // Usage divides only what crosses midnight or an end of the range.
             spans.dedup_by(|next, span| {
                 let both = TimeRange::new(span.range.start.min(next.range.start), span.range.end.max(next.range.end));

@@ -10,6 +10,7 @@
 use smallvec::SmallVec;
 
 use super::ooo::OooBuffer;
+use super::reduced::ChunkSpan;
 use super::series::MemSeries;
 use metrolith_model::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
 use metrolith_model::{Columns, Labels, SampleSelection, SeriesHashes, ShardKey, TimeRange, prefetch};
@@ -145,6 +146,18 @@ impl MemSeries {
             out.extend(buffer.pack().into_iter().filter(|c| c.range().overlaps(&range)));
         }
         out
+    }
+
+    /// Appends the sizes of [`MemSeries::chunks_in`]. Copies no chunk of plain floats.
+    pub(super) fn spans_in(&self, range: TimeRange, out: &mut Vec<ChunkSpan>) {
+        if self.extra.is_some() {
+            return out.extend(self.chunks_in(range).iter().map(ChunkSpan::of));
+        }
+        out.extend(self.sealed_in(range).map(ChunkSpan::of));
+        if let Some(first_t) = self.floats.first_t().filter(|_| !self.floats.is_empty() && self.is_open_in(range)) {
+            let range = TimeRange::new(first_t, self.floats.last_t());
+            out.push(ChunkSpan { range, samples: self.floats.len() as u64, bytes: self.floats.bytes() as u64 });
+        }
     }
 
     /// Whether a chunk or an out-of-order buffer overlaps the range. It may have no sample inside the range.
