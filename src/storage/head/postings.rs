@@ -177,8 +177,12 @@ impl Postings {
             return self.inline().iter().copied().rfind(|id| *id < end && set.contains(*id));
         };
         let (few, many) = if bitmap.len() <= set.len() { (&**bitmap, set) } else { (set, &**bitmap) };
-        if below.is_none() && few.len() > MAX_PROBED_IDS && few.is_disjoint(many) {
-            return None;
+        if below.is_none() {
+            // The series of a target are created together, so their ids mostly lie between two of the others.
+            many.range(few.min()?..=few.max()?).next()?;
+            if few.len() > MAX_PROBED_IDS && few.is_disjoint(many) {
+                return None;
+            }
         }
         few.range(..end).rfind(|id| many.contains(*id))
     }
