@@ -189,14 +189,14 @@ impl Queries {
             .await
     }
 
-    /// Like [`Self::look_up`], for the lists that dashboards repeat. `label` is the one whose values are listed.
+    /// Like [`Self::look_up`], for the lists that dashboards repeat. `detail` is what it asks for besides its text.
     pub async fn look_up_list<T: Send + 'static>(
         &self,
         reader: &Reader,
-        (job, label): (QueryJob, &str),
+        (job, detail): (QueryJob, &str),
         find: impl for<'a> FnOnce(&'a Querier, &'a ActiveQuery) -> BoxFuture<'a, Result<T, Error>> + Clone + Send + 'static,
     ) -> Result<JobOutput<T>, Error> {
-        self.repeatable_job(reader, (job, label), None, |querier, active, runtime| {
+        self.repeatable_job(reader, (job, detail), None, |querier, active, runtime| {
             await_look_up(find(querier, active), active, runtime)
         })
         .await

@@ -60,11 +60,11 @@ impl Search {
         limit: usize,
         budget: &QueryBudget,
     ) -> Result<(Vec<Hit>, bool), Error> {
-        let terms: Vec<Vec<char>> = self.terms.iter().map(|term| self.characters(term)).collect();
-        let mut hits = Vec::new();
+        let (mut hits, mut buffer) = (Vec::new(), Vec::new());
+        let terms = Vec::from_iter(self.terms.iter().map(|term| self.characters(term, &mut buffer).to_vec()));
         for name in names {
-            budget.charge(0)?;
-            let score = self.score(&terms, &name).or_else(|| is_match(&name).then_some(0.0));
+            budget.check()?;
+            let score = self.score(&terms, &name, &mut buffer).or_else(|| is_match(&name).then_some(0.0));
             hits.extend(score.map(|score| Hit { name, score }));
         }
         match order {
@@ -78,17 +78,22 @@ impl Search {
         Ok((hits, has_more))
     }
 
-    fn characters(&self, text: &str) -> Vec<char> {
-        if self.case_sensitive { text.chars().collect() } else { text.to_lowercase().chars().collect() }
+    fn characters<'b>(&self, text: &str, buffer: &'b mut Vec<char>) -> &'b [char] {
+        buffer.clear();
+        match self.case_sensitive {
+            true => buffer.extend(text.chars()),
+            false => buffer.extend(text.to_lowercase().chars()),
+        }
+        buffer
     }
 
     /// The best score among the terms that match the name.
-    fn score(&self, terms: &[Vec<char>], name: &str) -> Option<f64> {
+    fn score(&self, terms: &[Vec<char>], name: &str, buffer: &mut Vec<char>) -> Option<f64> {
         if terms.is_empty() {
             return Some(1.0);
         }
-        let name = self.characters(name);
-        let scores = terms.iter().filter_map(|term| self.score_term(term, &name));
+        let name = self.characters(name, buffer);
+        let scores = terms.iter().filter_map(|term| self.score_term(term, name));
         scores.reduce(f64::max)
     }
 

@@ -10,7 +10,7 @@ use metrolith_model::{MetadataRow, MetricType};
 const TYPES: [&str; 8] = ["counter", "gauge", "histogram", "gaugehistogram", "summary", "info", "stateset", "unknown"];
 
 /// The metadata of a tenant's metrics, and the use that a search makes of it.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct MetricMetadata {
     is_included: bool,
     /// Whether a name such as `x_bucket` has the metadata of `x`. Prometheus' search looks up only the exact name.

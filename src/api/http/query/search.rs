@@ -5,6 +5,7 @@
 //! *Not here:* matching and scoring (`query::lookups::search`), the statistics of metrics (`api::http::query::metric_stats`).
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::State;
@@ -51,6 +52,7 @@ enum SearchTarget {
 }
 
 /// A validated search request.
+#[derive(Clone)]
 struct SearchRequest {
     search: Search,
     selectors: Vec<Vec<Matcher>>,
@@ -65,7 +67,7 @@ struct SearchRequest {
 }
 
 /// The parts of a request that apply only to metric names.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct MetricDetails {
     metadata: MetricMetadata,
     stats: bool,
@@ -136,24 +138,18 @@ async fn respond(
     let now_ms = app.queries.now_ms();
     let parse = move |params: &Params| search_request(params, endpoint, now_ms, details);
     let search_request = parse_in_turn(app, &tenant, params, parse).await?;
-    let stats = match search_request.details.stats {
-        true => Some(
-            StatsRequest::new(
-                app,
-                reader,
-                &tenant,
-                search_request.stats_order,
-                search_request.details.label_guards.clone(),
-            )
-            .await?,
-        ),
-        false => None,
-    };
+    let mut stats = None;
+    if search_request.details.stats {
+        let guards = search_request.details.label_guards.clone();
+        stats = Some(Arc::new(StatsRequest::new(app, reader, &tenant, search_request.stats_order, guards).await?));
+    }
     let (batch_size, include_scores) = (search_request.batch_size, search_request.include_scores);
     let text = params.all("search[]").collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Labels, text, times: None, reach: Default::default() };
-    let found =
-        app.queries.look_up(reader, job, move |querier, active| find(querier, active, search_request, target, stats));
+    let detail = format!("{target:?} {:?} {}", Vec::from_iter(params.all("match[]")), stats.is_some());
+    let found = app.queries.look_up_list(reader, (job, &detail), move |querier, active| {
+        find(querier, active, search_request, target, stats)
+    });
     let found = found.await.map_err(|e| ApiError::of(&e))?;
     let SearchResults { hits, mut trailer, metadata, stats } = found.value;
     let caveat = found.active.caveat.get().copied();
@@ -188,7 +184,7 @@ fn find<'a>(
     active: &'a ActiveQuery,
     search_request: SearchRequest,
     target: SearchTarget,
-    stats_request: Option<StatsRequest>,
+    stats_request: Option<Arc<StatsRequest>>,
 ) -> BoxFuture<'a, Result<SearchResults, Error>> {
     async move {
         let (tenant, budget) = (&active.job.tenant, &active.budget);
