@@ -135,7 +135,8 @@ impl SeriesEncoder {
     /// Appends samples; returns `true` if the chunk fills up before the series ends.
     fn write(&mut self, out: &mut Vec<u8>) -> bool {
         let Self { series, floats, histograms } = self;
-        write_samples(out, "values", &series.floats, floats, |out, (t, v)| push_float(out, *t, *v))
+        let mut times = Times::default();
+        write_samples(out, "values", &series.floats, floats, |out, (t, v)| push_float(out, &mut times, *t, *v))
             || write_samples(out, "histograms", &series.histograms, histograms, |out, (t, h)| {
                 push_histogram(out, *t, h)
             })
@@ -151,7 +152,7 @@ fn write_samples<T>(
     key: &str,
     samples: &[T],
     next: &mut usize,
-    write: impl Fn(&mut Vec<u8>, &T),
+    mut write: impl FnMut(&mut Vec<u8>, &T),
 ) -> bool {
     while let Some(sample) = samples.get(*next) {
         if out.len() >= BODY_CHUNK_BYTES {
@@ -178,7 +179,7 @@ fn push_instant(out: &mut Vec<u8>, sample: InstantSample) {
     match &sample.sample {
         Sample::Float(v) => {
             out.extend_from_slice(b",\"value\":");
-            push_float(out, sample.t, *v);
+            push_float(out, &mut Times::default(), sample.t, *v);
         }
         Sample::Histogram(h) => {
             out.extend_from_slice(b",\"histogram\":");
@@ -189,9 +190,9 @@ fn push_instant(out: &mut Vec<u8>, sample: InstantSample) {
 }
 
 #[inline]
-fn push_float(out: &mut Vec<u8>, t: i64, v: f64) {
+fn push_float(out: &mut Vec<u8>, times: &mut Times, t: i64, v: f64) {
     out.push(b'[');
-    push_time(out, t);
+    times.push(out, t);
     out.extend_from_slice(b",\"");
     push_number(out, v);
     out.extend_from_slice(b"\"]");
@@ -255,16 +256,56 @@ pub fn push_number(out: &mut Vec<u8>, v: f64) {
 
 /// Appends a time in seconds, omitting a zero fraction.
 pub fn push_time(out: &mut Vec<u8>, ms: i64) {
-    let (seconds, fraction) = (ms / 1000, (ms % 1000).unsigned_abs());
-    if ms < 0 && seconds == 0 {
-        out.push(b'-');
+    Times::default().push(out, ms);
+}
+
+/// Writes the times of a series. Their leading digits change only every 10,000 seconds.
+#[derive(Default)]
+struct Times {
+    lead: u64,
+    /// The digits of `lead`; none for 0.
+    digits: [u8; 16],
+    len: usize,
+}
+
+impl Times {
+    #[inline]
+    fn push(&mut self, out: &mut Vec<u8>, ms: i64) {
+        if ms < 0 {
+            out.push(b'-');
+        }
+        let (lead, rest) = (ms.unsigned_abs() / 10_000_000, (ms.unsigned_abs() % 10_000_000) as u32);
+        let (seconds, fraction) = (rest / 1000, rest % 1000);
+        let digit = |n: u32| b'0' + (n % 10) as u8;
+        if lead == 0 {
+            out.extend_from_slice(itoa::Buffer::new().format(seconds).as_bytes());
+        } else {
+            if lead != self.lead {
+                self.set_lead(lead);
+            }
+            push_prefix(out, &self.digits, self.len);
+            out.extend_from_slice(&[seconds / 1000, seconds / 100, seconds / 10, seconds].map(digit));
+        }
+        if fraction != 0 {
+            let text = [b'.', digit(fraction / 100), digit(fraction / 10), digit(fraction)];
+            push_prefix(out, &text, 4 - usize::from(fraction % 10 == 0) - usize::from(fraction % 100 == 0));
+        }
     }
-    out.extend_from_slice(itoa::Buffer::new().format(seconds).as_bytes());
-    if fraction != 0 {
-        let digits = [fraction / 100, fraction / 10 % 10, fraction % 10].map(|digit| b'0' + digit as u8);
-        out.push(b'.');
-        out.extend_from_slice(&digits[..3 - usize::from(fraction % 10 == 0) - usize::from(fraction % 100 == 0)]);
+
+    fn set_lead(&mut self, lead: u64) {
+        let mut buffer = itoa::Buffer::new();
+        let digits = buffer.format(lead).as_bytes();
+        self.digits[..digits.len()].copy_from_slice(digits);
+        (self.lead, self.len) = (lead, digits.len());
     }
+}
+
+/// Appends `text[..len]`. A copy of a fixed size takes one instruction, and one of any size a call.
+#[inline(always)]
+fn push_prefix<const N: usize>(out: &mut Vec<u8>, text: &[u8; N], len: usize) {
+    let end = out.len() + len;
+    out.extend_from_slice(text);
+    out.truncate(end);
 }
 
 /// Appends a label set as an object. Unlike `reply::html_safe`, this does not escape HTML characters.
@@ -336,6 +377,20 @@ mod tests {
             let mut out = Vec::new();
             push_time(&mut out, ms);
             assert_eq!(String::from_utf8(out).unwrap(), text);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_time_does_not_depend_on_those_before(times in prop::collection::vec((any::<i64>(), 0..64u32), 1..9)) {
+            let mut writer = Times::default();
+            for ms in times.into_iter().flat_map(|(ms, shift)| [ms >> shift, (ms >> shift).saturating_add(4_000_000)]) {
+                let mut out = Vec::new();
+                writer.push(&mut out, ms);
+                let (sign, size) = (if ms < 0 { "-" } else { "" }, ms.unsigned_abs());
+                let padded = format!("{sign}{}.{:03}", size / 1000, size % 1000);
+                prop_assert_eq!(str::from_utf8(&out).unwrap(), padded.trim_end_matches('0').trim_end_matches('.'));
+            }
         }
     }
 
