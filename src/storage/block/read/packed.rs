@@ -168,8 +168,12 @@ impl PackedSelection {
         for file in &self.files {
             for plan in &file.plans {
                 let sample_bytes = size_of::<(i64, f64)>() + plan.histogram_bytes();
+                let mut batch = 0;
                 for hit in plan.hits() {
-                    bytes[self.batch_of(hit.series_index)] += sample_bytes * file.timelines.selected_len(hit.timeline);
+                    if hit.series_index >= self.positions(batch).end {
+                        batch = self.batch_of(hit.series_index);
+                    }
+                    bytes[batch] += sample_bytes * file.timelines.selected_len(hit.timeline);
                 }
             }
             for (batch, bytes) in bytes.iter_mut().enumerate() {
@@ -190,9 +194,9 @@ impl PackedSelection {
         spans.into_iter().map(|s| s.map(clip)).collect()
     }
 
-    /// Passes the samples of series `at` to `empty`, which must leave none. Decodes their batch first if necessary.
-    fn take(&self, at: usize, empty: impl FnOnce(&mut DecodedSamples)) -> Result<()> {
-        let batch_index = self.batch_of(at);
+    /// Passes the samples of a series to `empty`, which must leave none. Decodes their batch first if necessary.
+    fn take(&self, place: Place, empty: impl FnOnce(&mut DecodedSamples)) -> Result<()> {
+        let (at, batch_index) = (place.series as usize, place.batch as usize);
         let first = self.batch_starts[batch_index];
         let shared_batch = Arc::clone(self.open.lock().entry(batch_index).or_default());
         let mut batch = shared_batch.lock();
@@ -318,8 +322,14 @@ pub struct PackedSeries {
     /// Deleted time ranges.
     hidden: Option<Arc<TimeRanges>>,
     packed: Arc<PackedSelection>,
-    /// Index of this series in `packed`.
-    at: usize,
+    at: Place,
+}
+
+/// The indexes of a series and of its batch in a selection.
+#[derive(Clone, Copy)]
+struct Place {
+    series: u32,
+    batch: u32,
 }
 
 impl PackedSeries {
@@ -331,12 +341,16 @@ impl PackedSeries {
     ) -> Vec<Self> {
         let spans = packed.spans();
         let packed = Arc::new(packed);
-        let series = spans.into_iter().enumerate().filter_map(|(at, span)| {
-            let span = span?;
-            let (labels, hash, hidden) = describe(at);
-            Some(Self { labels, hash, span, hidden, packed: Arc::clone(&packed), at })
-        });
-        series.collect()
+        let mut all = Vec::with_capacity(spans.iter().flatten().count());
+        for batch in 0..packed.batch_starts.len() {
+            for series in packed.positions(batch) {
+                let Some(span) = spans[series] else { continue };
+                let (labels, hash, hidden) = describe(series);
+                let at = Place { series: series as u32, batch: batch as u32 };
+                all.push(Self { labels, hash, span, hidden, packed: Arc::clone(&packed), at });
+            }
+        }
+        all
     }
 
     /// Decodes the samples. The rest of the batch is decoded too, and cached until it is consumed.
@@ -358,9 +372,10 @@ impl PackedSeries {
     /// Whether [`PackedSeries::append_runs`] can decode the series: it has only histograms, and none is deleted.
     pub fn has_runs(&self) -> bool {
         let mut of_floats = self.packed.files.iter().filter(|file| file.kind != FileKind::Histograms);
+        let at = self.at.series as usize;
         self.selection_has_histograms()
             && self.hidden.is_none()
-            && of_floats.all(|file| file.timeline_ids(self.at..self.at + 1).next().is_none())
+            && of_floats.all(|file| file.timeline_ids(at..at + 1).next().is_none())
     }
 
     /// Like [`PackedSeries::append_to`], for a series that [has runs](PackedSeries::has_runs). Also appends the pages
@@ -382,7 +397,7 @@ impl PackedSeries {
 
     /// Returns the index of this series' batch; the series of a batch are decoded together.
     pub fn batch(&self) -> usize {
-        self.packed.batch_of(self.at)
+        self.at.batch as usize
     }
 
     /// Number of batches that are decoded but not fully consumed.
