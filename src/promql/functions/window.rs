@@ -167,11 +167,12 @@ const SAMPLES_PER_UNIT: usize = 8;
 
 /// Runs a kernel over all windows of one series.
 pub fn run<K: Kernel>(kernel: &mut K, points: Points<'_>, windows: &Windows, out: &mut [f64]) {
+    out.fill(ABSENT);
     run_until(kernel, points, windows, out, &|| false);
 }
 
-/// Like [`run`], but skips the remaining windows once `stopped` returns true. One series can cost steps times samples
-/// operations, so checking for cancellation between series is not enough.
+/// Like [`run`], for an `out` that is all [`ABSENT`]. Skips the remaining windows once `stopped` returns true: one series
+/// can cost steps times samples operations, so checking for cancellation between series is not enough.
 pub fn run_until<K: Kernel>(
     kernel: &mut K,
     points: Points<'_>,
@@ -182,8 +183,6 @@ pub fn run_until<K: Kernel>(
     kernel.begin(points);
     let (mut left, mut right, mut samples_since_check) = (EdgeCursor::default(), EdgeCursor::default(), 0);
     let steps = windows.steps_over(points.ts, out.len());
-    out[..steps.start].fill(ABSENT);
-    out[steps.end..].fill(ABSENT);
     for (step, slot) in steps.clone().zip(&mut out[steps]) {
         let window = windows.window(step);
         let lo = left.advance(points.ts, window.start - windows.before);

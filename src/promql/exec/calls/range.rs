@@ -35,7 +35,7 @@ use metrolith_model::{Columns, Histogram, Labels, ResetHint};
 
 /// A type-erased kernel, which costs one virtual call per series.
 pub trait FloatFunction: Send {
-    /// Evaluates all windows of one series, returning early if `stopped`.
+    /// Evaluates all windows of one series into `out`, which is all [`ABSENT`]. Returns early if `stopped`.
     fn run(&mut self, points: Points<'_>, windows: &Windows, out: &mut [f64], stopped: &dyn Fn() -> bool);
 
     /// Prepares to evaluate the windows of one series individually.
