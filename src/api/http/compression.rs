@@ -1,7 +1,7 @@
 //! Compresses answers with zstd, gzip or deflate, whichever the client prefers.
 //!
-//! *Invariants:* an answer is compressed in turns of [`TURN_BYTES`], which are work of its query. One that shrinks to
-//! about a chunk is sent with its length. A failed body fails the compressed one.
+//! *Invariants:* an answer is compressed in turns of [`TURN_BYTES`], which are work of its query. If the compressed
+//! answer fits about one chunk, it is sent with its length. A failed body fails the compressed one.
 //!
 //! *Not here:* producing the chunks (`body`), compressed requests (`write::body`).
 

@@ -97,6 +97,7 @@ impl Work<'_> {
     /// The first round reads all series, and so has the annotations, errors and counts of them all.
     fn part_filter(&self, task: &Task) -> Option<PartFilter> {
         let (consumer, part) = task.part.filter(|(_, part)| part.index > 0)?;
+        // The sink of the task needs the same keys, and reports their error.
         let keys = part_keys(self.division, consumer).ok()?;
         let is_safe = self.tasks.len() == 1 && self.division.keeps_labels(&self.division.chains[&task.root]);
         is_safe.then_some(PartFilter { keys, part })
