@@ -6,12 +6,22 @@
 //!
 //! *Not here:* the result types returned to callers (`exec::result`).
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::functions::window::{ABSENT, is_absent};
 use metrolith_model::histogram::reuse;
 use metrolith_model::simd::vectorised;
 use metrolith_model::{Histogram, Labels};
+
+/// Steps that are tested for floats at once.
+const RUN: usize = 16;
+
+/// The number of steps in the first `runs` that have no float. Without a branch for each step, this is vectorised.
+#[inline]
+fn absent_steps<'a>(runs: impl Iterator<Item = &'a [f64; RUN]>) -> usize {
+    RUN * runs.take_while(|run| run.iter().fold(0, |bits, v| bits | (v.to_bits() ^ ABSENT.to_bits())) == 0).count()
+}
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Sample {
@@ -74,7 +84,31 @@ impl Column {
 
     /// Whether there is no sample at all.
     pub fn is_empty(&self) -> bool {
-        self.histograms.is_empty() && self.values.iter().all(|v| is_absent(*v))
+        self.histograms.is_empty() && self.first_float().is_none()
+    }
+
+    /// The first step with a float.
+    pub(crate) fn first_float(&self) -> Option<usize> {
+        let skipped = absent_steps(self.values.as_chunks().0.iter());
+        Some(skipped + self.values[skipped..].iter().position(|v| !is_absent(*v))?)
+    }
+
+    /// The first step with a sample.
+    pub(crate) fn first_step(&self) -> Option<usize> {
+        self.first_float().into_iter().chain(self.histograms.first().map(|(step, _)| *step as usize)).min()
+    }
+
+    /// The steps from the first float to the last. With churn, they are a small part of the column.
+    pub(crate) fn float_steps(&self) -> Range<usize> {
+        let Some(first) = self.first_float() else { return 0..0 };
+        let end = self.values.len() - absent_steps(self.values.as_rchunks().1.iter().rev());
+        first..self.values[..end].iter().rposition(|v| !is_absent(*v)).map_or(first, |last| last + 1)
+    }
+
+    /// Each float with its step.
+    pub(crate) fn each_float(&self) -> impl Iterator<Item = (usize, f64)> {
+        let steps = self.float_steps();
+        steps.clone().zip(self.values[steps].iter().copied()).filter(|(_, v)| !is_absent(*v))
     }
 
     /// Adds a sample at `step`, which must have none yet. Histograms must be added in step order.
@@ -88,12 +122,11 @@ impl Column {
     /// Merges in the samples of `other`; returns `false` if both have a sample at the same step.
     #[must_use]
     pub fn merge(&mut self, other: &Column) -> bool {
-        if (0..other.values.len()).any(|step| other.has(step) && self.has(step)) {
+        let histogram_steps = other.histograms.iter().map(|(step, _)| *step as usize);
+        if other.each_float().map(|(step, _)| step).chain(histogram_steps).any(|step| self.has(step)) {
             return false;
         }
-        for (value, v) in self.values.iter_mut().zip(&other.values).filter(|(_, v)| !is_absent(**v)) {
-            *value = *v;
-        }
+        other.each_float().for_each(|(step, v)| self.values[step] = v);
         if !other.histograms.is_empty() {
             self.histograms.extend_from_slice(&other.histograms);
             // The two columns' histograms may interleave.
@@ -110,9 +143,10 @@ impl Column {
 
     /// The number of steps with a float.
     pub(crate) fn floats(&self) -> usize {
+        let values = &self.values[self.float_steps()];
         vectorised(
             #[inline(always)]
-            || self.values.iter().filter(|v| !is_absent(**v)).count(),
+            || values.iter().filter(|v| !is_absent(**v)).count(),
         )
     }
 
@@ -223,6 +257,24 @@ impl Value {
             Self::Vector(v) => v.series.iter().fold((0, 0), |(n, b), s| (n + s.column.samples(), b + s.bytes())),
             Self::Matrix(m) => m.iter().fold((0, 0), |(n, b), s| (n + s.samples(), b + s.bytes())),
             _ => (0, 0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn scans_find_every_float(steps in 1..70usize, places in prop::collection::btree_set(0..70usize, 0..4)) {
+            let (mut column, places) = (Column::absent(steps), Vec::from_iter(places.range(..steps).copied()));
+            places.iter().for_each(|step| column.values[*step] = f64::NAN);
+            prop_assert_eq!(Vec::from_iter(column.each_float().map(|(step, _)| step)), &places[..]);
+            prop_assert_eq!(column.float_steps(), places.first().zip(places.last()).map_or(0..0, |(a, b)| *a..b + 1));
+            prop_assert_eq!((column.floats(), column.is_empty()), (places.len(), places.is_empty()));
         }
     }
 }

@@ -164,8 +164,7 @@ pub fn merge_steps(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Serie
     let mut earliest: Vec<(usize, bool)> = Vec::new();
     for s in &series {
         budget.check()?;
-        let steps = s.column.values.len();
-        let found = ((0..steps).find(|step| s.column.has(*step)).unwrap_or(steps), s.dropped);
+        let found = (s.column.first_step().unwrap_or(usize::MAX), s.dropped);
         match index.number(s.labels.canonical(), budget)? {
             (_, true) => earliest.push(found),
             (n, false) if found.0 < earliest[n].0 => earliest[n] = found,

@@ -6,14 +6,13 @@
 //! *Not here:* JSON (`api`), merging of partial results (`aggregation::grouping`).
 
 pub use super::column::RangeSeries;
-use super::column::{Column, Sample, ScalarColumn, Series, Value};
+use super::column::{Sample, ScalarColumn, Series, Value};
 use super::control::Budget;
 use super::counts::SampleCounts;
 use super::error::Error;
 use super::labels::{drop_reserved, has_equal, merge_equal};
 use super::sort::sorted_by_labels;
 use crate::annotations::Annotations;
-use crate::functions::window::is_absent;
 use metrolith_model::{Labels, StepGrid};
 
 /// A sample of an instant query's result.
@@ -182,8 +181,7 @@ fn instant_sample(series: Series, t: i64) -> Option<InstantSample> {
 
 fn range_series(series: Series, grid: StepGrid) -> RangeSeries {
     let mut floats = Vec::with_capacity(series.column.floats());
-    let Column { values, histograms } = series.column;
-    floats.extend(values.iter().enumerate().filter(|(_, v)| !is_absent(**v)).map(|(i, v)| (grid.at(i), *v)));
-    let histograms = histograms.into_iter().map(|(i, h)| (grid.at(i as usize), h)).collect();
+    floats.extend(series.column.each_float().map(|(step, v)| (grid.at(step), v)));
+    let histograms = series.column.histograms.into_iter().map(|(i, h)| (grid.at(i as usize), h)).collect();
     RangeSeries { labels: series.labels, floats, histograms }
 }

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
 use xxhash_rust::xxh64::xxh64;
 
 use super::best::{MAX_HEAP_ORDER_SERIES, best_first};
@@ -370,8 +371,8 @@ pub fn count_values(
 ) -> Result<Vec<Series>, Error> {
     let mut index = KeyIndex::default();
     let mut out: Vec<Series> = Vec::new();
-    let mut output_index = |s: &Series, value: &str, out: &mut Vec<Series>| -> Result<usize, Error> {
-        let labels = keys.of(&s.labels.with(label, value));
+    let mut output_index = |group: &Labels, value: &str, out: &mut Vec<Series>| -> Result<usize, Error> {
+        let labels = if keys.keeps(label) { group.with(label, value) } else { group.clone() };
         let (n, is_new) = index.number(labels.canonical(), budget)?;
         if is_new {
             budget.check_fits(8 * steps)?;
@@ -390,22 +391,23 @@ pub fn count_values(
     let mut index_by_value: HashMap<u64, usize> = HashMap::new();
     for s in input {
         index_by_value.clear();
-        for (step, v) in s.column.values.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
-            let n = match index_by_value.get(&v.to_bits()) {
-                Some(n) => *n,
-                None => {
-                    let n = output_index(s, &format_f(*v), &mut out)?;
-                    index_by_value.insert(v.to_bits(), n);
-                    n
-                }
+        let (group, mut last_float) = (keys.of(&s.labels), None);
+        for (step, v) in s.column.each_float() {
+            let n = match last_float {
+                Some((previous, n)) if previous == v.to_bits() => n,
+                _ => match index_by_value.entry(v.to_bits()) {
+                    Entry::Occupied(known) => *known.get(),
+                    Entry::Vacant(new) => *new.insert(output_index(&group, &format_f(v), &mut out)?),
+                },
             };
+            last_float = Some((v.to_bits(), n));
             count(&mut out[n], step);
         }
         let mut last_histogram: Option<(&Arc<Histogram>, usize)> = None;
         for (step, h) in &s.column.histograms {
             let n = match last_histogram {
                 Some((previous, n)) if Arc::ptr_eq(previous, h) => n,
-                _ => output_index(s, &text(h), &mut out)?,
+                _ => output_index(&group, &text(h), &mut out)?,
             };
             last_histogram = Some((h, n));
             count(&mut out[n], *step as usize);

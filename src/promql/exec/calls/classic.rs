@@ -68,7 +68,7 @@ impl VectorHistograms {
             if !s.column.histograms.is_empty() {
                 native.push(NativeHistograms { series: i, counterpart: None });
             }
-            if s.column.values.iter().all(|v| is_absent(*v)) {
+            if s.column.first_float().is_none() {
                 continue;
             }
             let bound = s.labels.get(BUCKET_LABEL);
@@ -187,9 +187,13 @@ impl VectorHistograms {
         })
     }
 
-    fn map(&self, classic: &ClassicHistogram, f: impl FnMut(usize) -> f64) -> Column {
-        let steps = classic.bucket_series.first().map_or(0, |(_, i)| self.series[*i].column.values.len());
-        Column { values: (0..steps).map(f).collect(), histograms: Vec::new() }
+    /// Calls `f` for the steps at which the histogram may have buckets.
+    fn map(&self, classic: &ClassicHistogram, mut f: impl FnMut(usize) -> f64) -> Column {
+        let columns = || classic.bucket_series.iter().map(|(_, i)| &self.series[*i].column);
+        let mut out = Column::absent(columns().next().map_or(0, |column| column.values.len()));
+        let steps = columns().map(Column::float_steps).reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
+        steps.into_iter().flatten().for_each(|step| out.values[step] = f(step));
+        out
     }
 }
 

@@ -130,7 +130,8 @@ impl ElementwiseOp {
             }
             return;
         }
-        let (a, b, out) = (&lhs.values, &rhs.values, &mut out.values);
+        let steps = lhs.float_steps();
+        let (a, b, out) = (&lhs.values[steps.clone()], &rhs.values[steps.clone()], &mut out.values[steps]);
         match self.op {
             BinaryOp::Add => zip(a, b, out, |a, b| a + b),
             BinaryOp::Sub => zip(a, b, out, |a, b| a - b),

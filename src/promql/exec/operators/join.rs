@@ -65,7 +65,7 @@ struct Sides {
 impl Sides {
     /// Whether the series has a sample before step `until`.
     fn has_samples(&self, series: &Series) -> bool {
-        (0..self.until).any(|step| series.column.has(step))
+        series.column.first_step().is_some_and(|step| step < self.until)
     }
 
     /// Restricts the join to the steps before `until` and to series with a sample there.

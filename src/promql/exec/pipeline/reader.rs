@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::exec::column::{Column, Sample};
+use crate::exec::column::Column;
 use crate::exec::error::{Error, HOUR_OVERFLOW};
 use crate::functions::histogram_range::HistogramPoints;
-use crate::functions::window::{Points, is_absent};
+use crate::functions::window::Points;
 use crate::source::SampleCursor;
 use metrolith_model::histogram::{detect_reset, reuse};
 use metrolith_model::hours::{self, Summary};
@@ -182,22 +182,17 @@ impl RangeSamples {
 
     /// Takes the samples of a subquery's series.
     pub fn take_steps(&mut self, column: &Column, grid: StepGrid) {
-        let samples = column.values.iter().filter(|v| !is_absent(**v)).count();
+        let floats = column.floats();
         self.clear();
-        self.ts.reserve_exact(samples);
-        self.vs.reserve_exact(samples);
-        for step in 0..column.values.len() {
-            match column.sample(step) {
-                Some(Sample::Float(v)) => {
-                    self.ts.push(grid.at(step));
-                    self.vs.push(v);
-                }
-                Some(Sample::Histogram(h)) => {
-                    self.histogram_ts.push(grid.at(step));
-                    self.histograms.push(without_reset_hint(h));
-                }
-                None => {}
-            }
+        self.ts.reserve_exact(floats);
+        self.vs.reserve_exact(floats);
+        for (step, v) in column.each_float() {
+            self.ts.push(grid.at(step));
+            self.vs.push(v);
+        }
+        for (step, h) in &column.histograms {
+            self.histogram_ts.push(grid.at(*step as usize));
+            self.histograms.push(without_reset_hint(Arc::clone(h)));
         }
     }
 }

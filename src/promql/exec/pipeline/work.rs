@@ -16,7 +16,7 @@ use super::reader::{RangeSamples, SeriesHours, read_all, totals_only};
 use super::select::select;
 use super::stage::Stage;
 use crate::annotations::Annotations;
-use crate::exec::column::{Column, Series};
+use crate::exec::column::Series;
 use crate::exec::counts::SampleCounts;
 use crate::exec::error::Error;
 use crate::exec::estimate::{self, Estimator};
@@ -25,7 +25,7 @@ use crate::exec::profile::PipelineProbe;
 use crate::exec::range::RangeFunction;
 use crate::exec::range_histogram;
 use crate::functions::histogram_range::{Findings, MonotonicCounter};
-use crate::functions::window::{Windows, is_absent};
+use crate::functions::window::Windows;
 use crate::plan::{NodeId, SelectorOutput};
 use crate::position::Span;
 use crate::signature::FunctionName;
@@ -391,10 +391,9 @@ fn annotate_non_counter(
     }
     let metric = series.labels.metric();
     let has_counter_suffix = ["_total", "_sum", "_count", "_bucket"].iter().any(|suffix| metric.ends_with(suffix));
-    let has_floats = |c: &Column| c.values.iter().any(|v| !is_absent(*v));
     if metric.is_empty()
         || (!type_labels && (has_counter_suffix || *last_metric == metric))
-        || !has_floats(&series.column)
+        || series.column.first_float().is_none()
     {
         return;
     }
