@@ -177,7 +177,7 @@ fn spreads_of_real_scrapes_are_small_and_give_percentiles() {
     let (labels, mut whole) = (labels_by_id(&dir), BTreeMap::<i32, Columns>::new());
     windows(&dir).into_values().flatten().for_each(|(id, samples)| whole.entry(id).or_default().append(&samples));
     let options = WriterOptions::flush(BlockName("day".into())).spanning(DAY_MS).for_tenant(&TenantId::anonymous());
-    let rollup = |has_spreads| WriterOptions { has_spreads, ..options.clone() }.for_rollup(DAY_MS);
+    let rollup = |is_schema_5| WriterOptions { is_schema_5, ..options.clone() }.for_rollup(DAY_MS);
     let mut writers = [options.clone(), rollup(false), rollup(true)].map(|options| BlockWriter::new(options).unwrap());
     let mut errors = Vec::new();
     for (labels, samples) in in_block_order(&labels, &whole) {

@@ -61,8 +61,8 @@ pub const SPLITS: u32 = 15;
 /// The notification log keeps what is known of a group's issue in Jira.
 pub const KNOWN_ISSUES: u32 = 15;
 
-/// Rollups keep the distribution of each hour, in a column of table schema 5.
-pub const SPREADS: u32 = 15;
+/// Blocks have the columns of table schema 5: the distribution of each hour of a rollup, and the lifespans of postings.
+pub const TABLE_SCHEMA_5: u32 = 15;
 
 /// The alerting group may hold AlertmanagerConfig objects.
 pub const ALERTMANAGER_OBJECTS: u32 = 15;

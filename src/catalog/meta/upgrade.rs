@@ -22,14 +22,14 @@ const APP: &str = "schema";
 /// Maximum number of tables upgraded by one commit.
 const TABLES_PER_COMMIT: usize = 100;
 
-const SCHEMA_WITHOUT_SPREADS: u32 = 4;
+const SCHEMA_BEFORE_LEVEL_15: u32 = 4;
 
 /// The schema to commit with: the columns of `newest`, under the newest version that all nodes know.
 pub fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
-    if state.protocol_level() >= protocol::SPREADS {
+    if state.protocol_level() >= protocol::TABLE_SCHEMA_5 {
         return newest.clone();
     }
-    TableSchema { version: newest.version.min(SCHEMA_WITHOUT_SPREADS), ..newest.clone() }
+    TableSchema { version: newest.version.min(SCHEMA_BEFORE_LEVEL_15), ..newest.clone() }
 }
 
 /// Builds a commit that upgrades the next outdated tables to `schema`, if there are any. Skips tables with versions

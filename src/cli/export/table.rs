@@ -173,7 +173,7 @@ impl<'a> TableExport<'a> {
     fn writer(&mut self, day: i64, resolution: &str) -> anyhow::Result<BlockWriter> {
         self.blocks += 1;
         let options = WriterOptions::flush(BlockName::of_compaction(day, SEQUENCE, self.blocks));
-        let options = WriterOptions { has_spreads: true, ..options.spanning(DAY_MS).for_tenant(self.dir.tenant()) };
+        let options = WriterOptions { is_schema_5: true, ..options.spanning(DAY_MS).for_tenant(self.dir.tenant()) };
         let options = if resolution == HOURLY { options.for_rollup(DAY_MS) } else { options };
         Ok(BlockWriter::spooled(options, Scratch::default())?)
     }

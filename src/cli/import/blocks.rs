@@ -232,8 +232,8 @@ impl<'a> BlockUploader<'a> {
 
     fn writer_options(&self, length_ms: i64) -> WriterOptions {
         let name = BlockName::of_import(&self.id, self.sequence, self.uploaded.len());
-        let has_spreads = self.protocol_level >= protocol::SPREADS;
-        WriterOptions { has_spreads, ..WriterOptions::flush(name) }.spanning(length_ms).for_tenant(&self.tenant)
+        let is_schema_5 = self.protocol_level >= protocol::TABLE_SCHEMA_5;
+        WriterOptions { is_schema_5, ..WriterOptions::flush(name) }.spanning(length_ms).for_tenant(&self.tenant)
     }
 
     /// Adds the next series of the current period. Series must arrive sorted as in a block (`block::order`).

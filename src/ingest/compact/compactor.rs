@@ -359,7 +359,7 @@ impl Compactor {
         let scratch = self.scratch.with_budget(self.job_bytes());
         let dir = view.table.dir().clone();
         let mut output = Output::new(dir, self.editor.bucket.clone(), view.sequence, self.clock.now_ms(), scratch);
-        output.has_spreads = self.views.current().protocol_level() >= protocol::SPREADS;
+        output.is_schema_5 = self.views.current().protocol_level() >= protocol::TABLE_SCHEMA_5;
         output
     }
 

@@ -24,8 +24,8 @@ use metrolith_storage::block::{
 /// The blocks that one commit adds.
 pub(super) struct Output {
     pub dir: TableDir,
-    /// Whether rollups keep the spreads of their hours.
-    pub has_spreads: bool,
+    /// Whether all nodes know the columns of table schema 5.
+    pub is_schema_5: bool,
     /// Has the memory budget of the job.
     pub scratch: Scratch,
     /// Only the series with keys at these positions are written.
@@ -57,7 +57,7 @@ impl Output {
     pub(super) fn new(dir: TableDir, bucket: Bucket, sequence: u64, started_ms: i64, scratch: Scratch) -> Self {
         Self {
             dir,
-            has_spreads: false,
+            is_schema_5: false,
             scratch,
             keys: 0..=u64::MAX,
             cache: None,
@@ -110,7 +110,7 @@ impl Output {
             Some(id) => BlockName::of_import(id, self.sequence, self.blocks),
             None => BlockName::of_compaction(spec.tags.window_start, self.sequence, self.blocks),
         };
-        WriterOptions { has_spreads: self.has_spreads, ..WriterOptions::flush(name) }
+        WriterOptions { is_schema_5: self.is_schema_5, ..WriterOptions::flush(name) }
             .spanning(spec.length)
             .for_tenant(self.dir.tenant())
     }

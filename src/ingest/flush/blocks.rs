@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use crate::IngestError;
 use crate::shard::machine::{AppliedDelete, ClosedWindow};
-use metrolith_catalog::meta::State;
+use metrolith_catalog::meta::{State, protocol};
 use metrolith_catalog::store::AddFile;
 use metrolith_catalog::store::catalog::actions::{BlockTags, FileStats};
 use metrolith_catalog::store::layout::{DataFile, RAW};
@@ -128,7 +128,9 @@ impl Flush {
                 true => self.name.clone(),
                 false => BlockName::of_flush(epoch, shard, start, window.sequence),
             };
-            let options = span_ms.into_iter().fold(WriterOptions::flush(name), WriterOptions::spanning);
+            let is_schema_5 = self.state.protocol_level() >= protocol::TABLE_SCHEMA_5;
+            let options = WriterOptions { is_schema_5, ..WriterOptions::flush(name) };
+            let options = span_ms.into_iter().fold(options, WriterOptions::spanning);
             let block = encode_block(options.for_tenant(&flushed.tenant), series, exemplars)?;
             let first_window = self.windows.iter().find(|(other, _)| *other == start);
             let tags = BlockTags {
@@ -241,4 +243,39 @@ fn push_exemplars_only(
     (labels, (hash, exemplars)): (&Labels, &(u64, Vec<Exemplar>)),
 ) -> block::Result<()> {
     writer.push(SeriesInput { labels, hash: *hash, samples: &Columns::default(), exemplars })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use metrolith_catalog::meta::Node;
+    use metrolith_model::NodeId;
+    use metrolith_model::labels::series_hash;
+    use metrolith_storage::head::{Head, HeadOptions};
+
+    #[test]
+    fn a_flush_writes_lifespans_only_once_all_nodes_know_them() {
+        let (mut head, tenant) = (Head::new(HeadOptions::default(), 0), TenantId::anonymous());
+        for labels in (0..1100).map(|n| Labels::from_pairs([("pod", n.to_string())])) {
+            let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
+            head.append_float(id, 1, 1.0, 0, i64::MAX);
+        }
+        let window = ClosedWindow { sequence: 1, start: 0, generation: head.close(0).unwrap() };
+        let has_lifespans = |level: u32| {
+            let node = Node { version: protocol::version_of_level(level), ..Node::default() };
+            let flush = Flush {
+                deletes: BTreeMap::new(),
+                name: BlockName::of_flush(Epoch(1), ShardId(0), 0, 1),
+                shard: ShardId(0),
+                epoch: Epoch(1),
+                window,
+                windows: vec![(0, window.generation)],
+                modified_ms: 0,
+                state: Arc::new(State { nodes: [(NodeId(1), node)].into_iter().collect(), ..State::default() }),
+            };
+            let block = flush.of_window(head.window_snapshot(0, window.generation).tenants.remove(0)).unwrap();
+            block.files.iter().any(|(_, bytes)| bytes.windows(7).any(|name| name == b"max_gap"))
+        };
+        assert_eq!([14, 15].map(has_lifespans), [false, true]);
+    }
 }

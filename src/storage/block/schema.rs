@@ -271,7 +271,7 @@ pub(crate) fn deletes_schema() -> Schema {
 pub fn union_schema(promoted: &[Arc<str>]) -> Schema {
     let mut fields: Vec<Field> = Vec::new();
     // Later columns come last, so that the earlier ones keep their positions.
-    let later = [deletes_schema(), super::write::postings_writer::schema(), hours_schema(true)];
+    let later = [deletes_schema(), super::write::postings_writer::schema(true), hours_schema(true)];
     for schema in FileKind::ALL.into_iter().map(|kind| file_schema(kind, promoted)).chain(later) {
         for field in schema.fields() {
             if !fields.iter().any(|f| f.name() == field.name()) {

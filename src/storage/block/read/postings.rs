@@ -324,7 +324,7 @@ pub(super) struct PostingsGroup {
     runs: Vec<Range<u32>>,
     /// Where the runs of each row begin, and where those of the last one end.
     run_starts: Vec<u32>,
-    /// `min_ts`, `max_ts` and `max_gap`. Up to release 0.3.0, postings had none.
+    /// `min_ts`, `max_ts` and `max_gap`. Postings have none before table schema 5.
     lifespans: Option<[Column<Integers>; 3]>,
 }
 

@@ -123,8 +123,12 @@ impl IndexEncoder {
     }
 
     /// Writes all row groups of the postings file, and returns its number of rows.
-    pub(crate) fn write_postings<W: Write + Send>(&self, file: &mut ArrowWriter<W>, block: &str) -> Result<u64> {
-        let mut postings = PostingsWriter::new(file, block, PostingsLimits::DEFAULT);
+    pub(crate) fn write_postings<W: Write + Send>(
+        &self,
+        file: &mut ArrowWriter<W>,
+        options: &WriterOptions,
+    ) -> Result<u64> {
+        let mut postings = PostingsWriter::new(file, &options.block.0, PostingsLimits::DEFAULT, options.is_schema_5);
         for rows in self.groups() {
             rows?.iter().try_for_each(|row| postings.push(&row.labels, TimeRange::new(row.min_ts, row.max_ts)))?;
         }

@@ -30,8 +30,8 @@ pub struct WriterOptions {
     pub level: i32,
     /// zstd level of the series and postings files, which are small.
     pub series_level: i32,
-    /// Whether a rollup keeps the spreads of its hours.
-    pub has_spreads: bool,
+    /// Whether to write the columns of table schema 5: the spreads of a rollup's hours, and the lifespans of postings.
+    pub is_schema_5: bool,
 }
 
 impl WriterOptions {
@@ -46,7 +46,7 @@ impl WriterOptions {
             page_rows: 32,
             level: 3,
             series_level: 9,
-            has_spreads: false,
+            is_schema_5: false,
         }
     }
 

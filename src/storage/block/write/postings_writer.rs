@@ -60,12 +60,14 @@ impl PostingsLimits {
     pub(super) const DEFAULT: Self = Self { group_rows: 1024, group_runs: 8192, segment_bytes: 32 << 20 };
 }
 
-pub(crate) fn schema() -> Schema {
+pub(crate) fn schema(has_lifespans: bool) -> Schema {
     let text = |name: &str| Field::new(name, DataType::Utf8, false);
     let runs = Field::new("series_runs", list(DataType::Int32, false), false);
     let [min_ts, max_ts] = ["min_ts", "max_ts"].map(|name| Field::new(name, timestamp(), false));
     let max_gap = Field::new("max_gap", DataType::Int64, false);
-    Schema::new(vec![text("block"), text("label_name"), text("label_value"), runs, min_ts, max_ts, max_gap])
+    let mut fields = vec![text("block"), text("label_name"), text("label_value"), runs];
+    fields.extend(has_lifespans.then_some([min_ts, max_ts, max_gap]).into_iter().flatten());
+    Schema::new(fields)
 }
 
 /// A row group is found through the header and read whole, so it needs neither statistics nor an offset index.
@@ -126,6 +128,7 @@ pub(in crate::block) struct PostingsWriter<'a, W: Write + Send> {
     file: &'a mut ArrowWriter<W>,
     block: &'a str,
     limits: PostingsLimits,
+    has_lifespans: bool,
     /// By the canonical form of the pair.
     segment: HashMap<Box<str>, PairSeries>,
     segment_bytes: usize,
@@ -135,9 +138,24 @@ pub(in crate::block) struct PostingsWriter<'a, W: Write + Send> {
 }
 
 impl<'a, W: Write + Send> PostingsWriter<'a, W> {
-    pub(in crate::block) fn new(file: &'a mut ArrowWriter<W>, block: &'a str, limits: PostingsLimits) -> Self {
+    pub(in crate::block) fn new(
+        file: &'a mut ArrowWriter<W>,
+        block: &'a str,
+        limits: PostingsLimits,
+        has_lifespans: bool,
+    ) -> Self {
         let header = PostingsHeader::default();
-        Self { file, block, limits, segment: HashMap::new(), segment_bytes: 0, next_id: 0, header, rows: 0 }
+        Self {
+            file,
+            block,
+            limits,
+            has_lifespans,
+            segment: HashMap::new(),
+            segment_bytes: 0,
+            next_id: 0,
+            header,
+            rows: 0,
+        }
     }
 
     /// Adds the next series.
@@ -203,7 +221,7 @@ impl<'a, W: Write + Send> PostingsWriter<'a, W> {
             TimestampMillisecondArray::from_iter_values(rows.iter().map(|row| end(row.lifespan.span)))
                 .with_data_type(timestamp())
         };
-        let columns: Vec<ArrayRef> = vec![
+        let mut columns: Vec<ArrayRef> = vec![
             Arc::new(StringArray::from_iter_values(rows.iter().map(|_| self.block))),
             Arc::new(StringArray::from_iter_values(rows.iter().map(|row| row.pair.0))),
             Arc::new(StringArray::from_iter_values(rows.iter().map(|row| row.pair.1))),
@@ -212,7 +230,9 @@ impl<'a, W: Write + Send> PostingsWriter<'a, W> {
             Arc::new(times(|span| span.end)),
             Arc::new(Int64Array::from_iter_values(rows.iter().map(|row| row.lifespan.max_gap as i64))),
         ];
-        self.file.write(&RecordBatch::try_new(Arc::new(schema()), columns)?)?;
+        let schema = schema(self.has_lifespans);
+        columns.truncate(schema.fields().len());
+        self.file.write(&RecordBatch::try_new(Arc::new(schema), columns)?)?;
         self.file.flush()?;
         self.rows += rows.len() as u64;
         Ok([rows[0].pair, rows[rows.len() - 1].pair].map(|(name, value)| (name.to_owned(), value.to_owned())))

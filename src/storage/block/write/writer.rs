@@ -229,7 +229,7 @@ impl BlockWriter {
         let buffered = &mut self.buffered;
         if !hours.is_empty() {
             buffered.hours.push(id, hours, self.hour_timelines.intern(&hours::timeline_of(hours))?, &self.metric);
-            let counts = if self.options.has_spreads { buffered.hours.add_spreads(hours) } else { 0 };
+            let counts = if self.options.is_schema_5 { buffered.hours.add_spreads(hours) } else { 0 };
             buffered.hours_bytes += (hours.len() * HOUR_COLUMNS.len() + counts) * size_of::<f64>();
         }
         buffered.values += match self.files.version {
@@ -332,7 +332,7 @@ impl BlockWriter {
             if is_striped {
                 hours.stripe(key_of);
             }
-            let has_spreads = self.options.has_spreads;
+            let has_spreads = self.options.is_schema_5;
             let output = match &mut self.hours {
                 Some(output) => output,
                 none => none.insert(self.files.create(FileKind::Hours.into(), &hours_schema(has_spreads), level)?),
@@ -396,9 +396,9 @@ impl BlockWriter {
             files.push(output.close()?);
         }
         if is_indexed && self.series.needs_postings() {
-            let schema = postings_writer::schema();
+            let schema = postings_writer::schema(options.is_schema_5);
             let mut output = self.files.create::<ArrowFile>(StoredKind::Postings, &schema, options.series_level)?;
-            output.rows = self.series.write_postings(&mut output.file, &options.block.0)?;
+            output.rows = self.series.write_postings(&mut output.file, options)?;
             (output.stats.min_ts, output.stats.max_ts) = span;
             files.push(output.close()?);
         }

@@ -15,7 +15,6 @@ use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use object_store::{ObjectStore, ObjectStoreExt};
 use parking_lot::Mutex;
 use parquet::arrow::ArrowWriter;
-use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::file::metadata::{KeyValue, ParquetMetaData};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -51,16 +50,18 @@ static INDEXED: LazyLock<Files> = LazyLock::new(|| write(&SERIES, Version::V2, 3
 /// The same series filtered by column, scanned, with postings, and with postings in many segments and row groups, which
 /// have lifespans or not.
 static BLOCKS: LazyLock<[OpenBlock; 5]> = LazyLock::new(|| {
-    let fragmented = with_postings(&postings_writer::schema(), |file| {
-        let limits = PostingsLimits { group_rows: 40, group_runs: 100, segment_bytes: 64_000 };
-        let mut postings = PostingsWriter::new(file, "block", limits);
-        for (id, labels) in (0..).zip(SERIES.iter()) {
-            postings.push(labels, TimeRange::new(time_of(id), time_of(id))).unwrap();
-        }
-        postings.finish().unwrap();
-    });
+    let fragmented = |has_lifespans| {
+        with_postings(&postings_writer::schema(has_lifespans), |file| {
+            let limits = PostingsLimits { group_rows: 40, group_runs: 100, segment_bytes: 64_000 };
+            let mut postings = PostingsWriter::new(file, "block", limits, has_lifespans);
+            for (id, labels) in (0..).zip(SERIES.iter()) {
+                postings.push(labels, TimeRange::new(time_of(id), time_of(id))).unwrap();
+            }
+            postings.finish().unwrap();
+        })
+    };
     let old = write(&SERIES, Version::V1, 4096);
-    let mut blocks = [&old, &old, &*INDEXED, &fragmented, &without_lifespans(&fragmented)].map(open);
+    let mut blocks = [&old, &old, &*INDEXED, &fragmented(true), &fragmented(false)].map(open);
     blocks[0].max_scanned_series = 0;
     blocks
 });
@@ -71,8 +72,12 @@ fn time_of(id: u32) -> i64 {
 }
 
 fn write(series: &[Labels], version: Version, row_group_rows: usize) -> Files {
+    write_schema(series, version, row_group_rows, true)
+}
+
+fn write_schema(series: &[Labels], version: Version, row_group_rows: usize, is_schema_5: bool) -> Files {
     let name = BlockName::of_flush(Epoch(1), ShardId(0), 0, 1);
-    let options = WriterOptions { row_group_rows, series_level: 1, ..WriterOptions::flush(name) };
+    let options = WriterOptions { row_group_rows, series_level: 1, is_schema_5, ..WriterOptions::flush(name) };
     let mut writer = BlockWriter::with_version(options, version, Scratch::default()).unwrap();
     for (id, labels) in (0u32..).zip(series) {
         let mut samples = Columns::default();
@@ -91,22 +96,6 @@ fn with_postings(schema: &arrow_schema::Schema, fill: impl FnOnce(&mut ArrowWrit
     let postings = files.iter_mut().find(|(kind, _)| *kind == StoredKind::Postings).unwrap();
     postings.1 = checksums::seal(file.into_inner().unwrap()).unwrap().into();
     files
-}
-
-/// The same postings as release 0.3.0 wrote them.
-fn without_lifespans(files: &Files) -> Files {
-    let (_, bytes) = files.iter().find(|(kind, _)| *kind == StoredKind::Postings).unwrap();
-    let reader = || ParquetRecordBatchReaderBuilder::try_new(bytes.clone()).unwrap();
-    let (footer, columns) = (Arc::clone(reader().metadata()), [0, 1, 2, 3]);
-    with_postings(&reader().schema().project(&columns).unwrap(), |file| {
-        for group in 0..footer.num_row_groups() {
-            let batch = reader().with_row_groups(vec![group]).build().unwrap().next().unwrap().unwrap();
-            file.write(&batch.project(&columns).unwrap()).unwrap();
-            file.flush().unwrap();
-        }
-        let header = footer.file_metadata().key_value_metadata().unwrap().iter().find(|kv| kv.key == HEADER_KEY);
-        file.append_key_value_metadata(header.unwrap().clone());
-    })
 }
 
 async fn open_in(store: Arc<dyn ObjectStore>, files: &Files, cache: &PieceCache) -> OpenBlock {
@@ -299,7 +288,7 @@ fn a_pattern_is_tested_only_on_the_values_that_it_may_select() {
 
 #[test]
 fn values_in_a_part_of_the_time_need_no_labels_of_series_and_with_lifespans_no_times() {
-    for (files, reads_series) in [(&*INDEXED, false), (&without_lifespans(&INDEXED), true)] {
+    for (files, reads_series) in [(&*INDEXED, false), (&write_schema(&SERIES, Version::V2, 32, false), true)] {
         let block = open(files);
         assert_eq!(texts(&block, Some("__name__"), &[], TimeRange::new(2, 3)).len(), 3);
         let file = block.series.as_deref().unwrap();
