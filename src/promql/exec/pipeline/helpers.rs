@@ -91,8 +91,9 @@ impl HelperPermits<'_> {
                     turns::take(turn, help);
                     drop(permit);
                 };
-                // If a thread cannot be started, the others do its work.
-                drop(std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn_scoped(scope, help));
+                if let Err(error) = std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn_scoped(scope, help) {
+                    tracing::warn!(%error, "cannot start a thread, so a query uses fewer cores: raise the limit on processes");
+                }
             }
             let outcome = work();
             // The end of the scope waits for the helpers, which may be paused.
