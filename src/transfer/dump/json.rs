@@ -81,9 +81,11 @@ fn parse_metric(text: &[u8], extra: &Labels) -> Result<Labels, String> {
     let mut pairs = Pairs::new();
     Scanner(text).list(b'{', b'}', |json| {
         let name = json.key()?;
-        // As in VictoriaMetrics, any other value counts as empty.
-        if let [b'"', value @ .., b'"'] = json.value()? {
-            pairs.push((unescape(name)?, unescape(value)?));
+        match json.value()? {
+            [b'"', value @ .., b'"'] => pairs.push((unescape(name)?, unescape(value)?)),
+            b"null" => {}
+            // VictoriaMetrics drops such a label, which merges different series.
+            other => return Err(expected(&format!("a string as the value of the label {}", excerpt(name)), other)),
         }
         Ok(())
     })?;

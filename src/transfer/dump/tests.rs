@@ -102,6 +102,8 @@ fn json_lines_and_csv_agree_with_victoria_metrics() {
         if case["csv_format"] == "1:metric:m" && case["input"] == "1,2,3\n" {
             // VictoriaMetrics drops the surplus fields, and so reads `1,2` as 1.
             assert_eq!(run(&format.unwrap(), string(&case["input"])).unwrap().1.skipped_lines, 1);
+        } else if case["name"] == "numeric_label_value_is_empty" {
+            assert_eq!(run(&format.unwrap(), string(&case["input"])).unwrap().1.skipped_lines, 1);
         } else if let Ok(format) = format {
             // The recording prints every NaN alike. In JSON lines it is a stale marker.
             let nan = if matches!(format, Format::JsonLines) { " stale " } else { " NaN " };
@@ -302,6 +304,16 @@ fn extra_labels_win_but_do_not_make_a_series() {
     let (got, report) = run_with(&Format::JsonLines, input.as_bytes(), &options).unwrap();
     assert_eq!(got, ["{a=\"x\", z=\"y\"} 1 1", "{a=\"x\", z=\"y\"} stale 2"]);
     assert_eq!(report.examples, ["line 2: the series has neither a metric name nor a label"]);
+}
+
+#[test]
+fn a_json_label_that_is_no_string_is_refused_and_null_is_absent() {
+    let line = |value| format!(r#"{{"metric":{{"a":"b","code":{value}}},"values":[1],"timestamps":[1]}}"#);
+    let input = ["200", "true", r#"["a"]"#, r#"{"a":"b"}"#, "null", r#""200""#].map(line).join("\n");
+    let (got, report) = run(&Format::JsonLines, &input).unwrap();
+    assert_eq!(got, [r#"{a="b"} 1 1"#, r#"{a="b", code="200"} 1 1"#]);
+    assert_eq!(report.skipped_lines, 4);
+    assert_eq!(report.examples[0], r#"line 1: expected a string as the value of the label "code", found "200""#);
 }
 
 #[test]
