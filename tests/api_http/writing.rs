@@ -459,6 +459,23 @@ async fn import_paths_behave_as_clients_of_victoriametrics_expect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_import_with_a_wrong_checksum_stores_nothing_and_can_be_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, t) = (TestNode::start(dir.path()).await, recent());
+    let (text, mut good) = (format!("m{{i=\"1\"}} 1111 {t}\nm{{i=\"2\"}} 1111 {t}\n"), Vec::new());
+    flate2::read::GzEncoder::new(text.as_bytes(), flate2::Compression::none()).read_to_end(&mut good).unwrap();
+    let mut damaged = good.clone();
+    damaged[good.windows(6).position(|bytes| bytes == b"} 1111").unwrap() + 2] = b'9';
+    let post = |body| node.client.post(format!("{}/api/v1/import/prometheus", node.url)).body(body).send();
+    let response = post(damaged).await.unwrap();
+    let (status, body) = (response.status().as_u16(), response.text().await.unwrap());
+    assert!(status == 400 && body.contains("0 samples are stored: send the whole body again"), "{status} {body}");
+    assert_eq!(post(good).await.unwrap().status(), STORED);
+    assert!(node.instant("sum(m)", t).await.contains("\"2222\""));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_import_of_several_batches_stores_all_or_ends_with_the_refusal_of_its_first() {
     let dir = tempfile::tempdir().unwrap();
     let slow = Limits { ingestion_rate: 0.001, ..Limits::default() };

@@ -6,7 +6,8 @@
 //!
 //! *Invariants:* 204 means that every sample is durable. After 400 all valid lines are stored and the body names the
 //! others; after 429 or 503 the request can be repeated, because duplicates are harmless. The body is decoded as it
-//! arrives, so its size is unlimited and one batch at a time is in memory.
+//! arrives, so its size is unlimited and one batch at a time is in memory. If the body cannot be read to its end, its last
+//! batch is not stored: a checksum comes last, and a wrong value would also keep out the right one.
 //!
 //! *Not here:* receiving (`upload`), the formats (`transfer::dump`), storing (`ingest::backfill`).
 
@@ -162,7 +163,8 @@ async fn decode_and_store(
             }
         }
     };
-    if let Some(mut builder) = last_batch {
+    let is_unreadable = matches!(report, Err(metrolith_transfer::Error::Io { .. }));
+    if let Some(mut builder) = last_batch.filter(|_| !is_unreadable) {
         import.store(&mut builder).await?;
         if let Some(mut pooled) = pooled {
             pooled.batch = builder.batch;
@@ -209,9 +211,18 @@ fn decode(
 fn conclude(outcome: &WriteOutcome, report: Decoded) -> Result<(), Error> {
     let stored = format!("{} samples are stored", outcome.samples);
     let report = report.map_err(|e| {
-        let is_timeout =
-            matches!(&e, metrolith_transfer::Error::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut);
-        Error::new(if is_timeout { Kind::Unavailable } else { Kind::Invalid }, format!("{e}; {stored}"))
+        let (kind, advice) = match &e {
+            metrolith_transfer::Error::Invalid { .. } => (Kind::Invalid, ""),
+            metrolith_transfer::Error::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut => {
+                (Kind::Unavailable, ": send the whole body again")
+            }
+            _ if outcome.samples == 0 => (Kind::Invalid, ": send the whole body again"),
+            _ => (
+                Kind::Invalid,
+                ": send the whole body again. If it was damaged, first delete them, as some may be wrong",
+            ),
+        };
+        Error::new(kind, format!("{e}; {stored}{advice}"))
     })?;
     let skipped =
         format!("{} of {} lines are invalid ({})", report.skipped_lines, report.lines, report.examples.join("; "));
