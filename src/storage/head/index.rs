@@ -17,7 +17,7 @@ use super::by_labels::GOLDEN_RATIO;
 use super::postings::{Postings, push_id};
 use super::reader::ITEMS_PER_SLICE;
 use metrolith_model::labels::{LabelIter, push_canonical};
-use metrolith_model::prefetch;
+use metrolith_model::{METRIC_NAME, prefetch};
 
 /// A label name and the pairs that have it.
 #[derive(Debug)]
@@ -28,6 +28,33 @@ pub(super) struct InternedName {
     initials: Vec<u64>,
     /// The series that have the label.
     pub(super) series: Postings,
+    /// Includes every metric that has had the label.
+    pub(super) metrics: MetricSet,
+}
+
+/// A Bloom filter of metric names, with one bit for each.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct MetricSet([u64; 8]);
+
+/// The word and the bit of a metric in a [`MetricSet`].
+#[derive(Clone, Copy)]
+pub(super) struct MetricBit(usize, u64);
+
+impl MetricBit {
+    pub(super) fn of(metric: &str) -> Self {
+        let hash = name_hash(metric);
+        Self((hash / 64 % 8) as usize, 1 << (hash % 64))
+    }
+}
+
+impl MetricSet {
+    fn insert(&mut self, MetricBit(word, bit): MetricBit) {
+        self.0[word] |= bit;
+    }
+
+    pub(super) fn may_have(&self, MetricBit(word, bit): MetricBit) -> bool {
+        self.0[word] & bit != 0
+    }
 }
 
 impl InternedName {
@@ -193,7 +220,8 @@ impl InvertedIndex {
         push_id(&mut self.all, id);
         // A roaring bitmap takes about two bytes per id.
         self.bytes += 2;
-        let mut len = 0;
+        let metric = LabelIter::over(canonical).find(|(name, _)| *name == METRIC_NAME);
+        let (metric, mut len) = (MetricBit::of(metric.map_or("", |(_, value)| value)), 0);
         for (name, value) in LabelIter::over(canonical) {
             if len == list.len() {
                 list.push(self.intern(name, value));
@@ -202,7 +230,9 @@ impl InvertedIndex {
             }
             let pair = &mut self.pairs[list[len] as usize];
             self.bytes += pair.postings.push(id);
-            self.names[pair.name as usize].series.push(id);
+            let name = &mut self.names[pair.name as usize];
+            name.series.push(id);
+            name.metrics.insert(metric);
             len += 1;
         }
         list.truncate(len);
@@ -252,6 +282,7 @@ impl InvertedIndex {
             pairs: Vec::new(),
             initials: Vec::new(),
             series: Postings::default(),
+            metrics: MetricSet::default(),
         });
         self.bytes += text_bytes(name.len());
         let names = &self.names;
@@ -291,6 +322,7 @@ impl InvertedIndex {
         for name in old.names.iter().filter(|name| !name.pairs.is_empty()) {
             let name_id = self.add_name(&name.text);
             self.names[name_id as usize].series = name.series.clone();
+            self.names[name_id as usize].metrics = name.metrics;
             for old_id in &name.pairs {
                 let pair = old.pair(*old_id);
                 let id = self.intern(&name.text, &pair.value);
@@ -348,6 +380,19 @@ fn grow_by_an_eighth<T>(list: &mut Vec<T>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_knows_its_metrics_also_after_compaction() {
+        let mut index = InvertedIndex::default();
+        for (id, (metric, label)) in (0..).zip([("a", "le"), ("b", "mode"), ("b", "A")]) {
+            let labels = metrolith_model::Labels::from_pairs([(METRIC_NAME, metric), (label, "1")]);
+            index.add_series(id, labels.canonical(), &mut Vec::new());
+        }
+        index.compact();
+        let metrics =
+            |label| ["a", "b"].map(|metric| index.name(label).unwrap().metrics.may_have(MetricBit::of(metric)));
+        assert_eq!(["le", "mode", "A"].map(metrics), [[true, false], [false, true], [false, true]]);
+    }
 
     #[test]
     fn a_prefix_finds_its_values_after_others_were_removed() {

@@ -16,10 +16,11 @@ use hashbrown::HashSet;
 use roaring::RoaringBitmap;
 
 use super::core::Head;
+use super::index::MetricBit;
 use super::matching::infallible;
 use super::reader::{HeadReader, SERIES_WORK, SLICE_WORK, VALUE_WORK};
 use super::series::MemSeries;
-use metrolith_model::{Matcher, TimeRange};
+use metrolith_model::{METRIC_NAME, MatchOp, Matcher, TimeRange};
 
 /// Whether the caller already has a name or value. Most are in every shard, and only the first need find a witness.
 type IsKnown<'a> = &'a dyn Fn(&str) -> bool;
@@ -30,6 +31,8 @@ struct TextSearch<'a> {
     label: Option<&'a str>,
     /// The matchers of `label`.
     filters: Vec<&'a Matcher>,
+    /// The metric of all matching series, if a matcher names it.
+    metric: Option<MetricBit>,
     is_known: IsKnown<'a>,
     range: TimeRange,
 }
@@ -112,7 +115,9 @@ impl HeadReader<'_> {
         let is_filter = |m: &&Matcher| label == Some(&*m.name);
         let indexed = Vec::from_iter(matchers.iter().filter(|m| !is_filter(m) || m.literals().is_some()).cloned());
         let ids = self.matching(&indexed);
-        let search = TextSearch { label, filters: matchers.iter().filter(is_filter).collect(), is_known, range };
+        let metric = matchers.iter().find(|m| m.op == MatchOp::Equal && *m.name == *METRIC_NAME);
+        let (filters, metric) = (matchers.iter().filter(is_filter).collect(), metric.map(|m| MetricBit::of(&m.value)));
+        let search = TextSearch { label, filters, metric, is_known, range };
         match label {
             _ if ids.is_empty() => Ok(()),
             Some(label) if self.has_fewer_series(&ids, label) => self.values_of_series(label, &ids, &search, visit),
@@ -151,7 +156,9 @@ impl HeadReader<'_> {
                 };
                 work += VALUE_WORK + text.len();
                 let below = scan.rejected.take();
-                if (below.is_some() || search.wants(text))
+                let is_of_other_metrics =
+                    label.is_none() && search.metric.is_some_and(|metric| !names[scan.next].metrics.may_have(metric));
+                if (below.is_some() || !is_of_other_metrics && search.wants(text))
                     && let Some(id) = postings.last_in(&ids, below)
                 {
                     work += SERIES_WORK;
@@ -218,7 +225,7 @@ mod tests {
     use metrolith_model::labels::series_hash;
     use metrolith_model::matcher::all_match;
     use metrolith_model::time::WINDOW_MS;
-    use metrolith_model::{Labels, MatchOp, TenantId, work_limit};
+    use metrolith_model::{Labels, TenantId, work_limit};
 
     const STEP: i64 = WINDOW_MS / 8;
 

@@ -172,19 +172,23 @@ impl Postings {
 
     /// The highest id that is in `set`, and lower than `below`.
     pub(super) fn last_in(&self, set: &RoaringBitmap, below: Option<u32>) -> Option<u32> {
-        let end = below.unwrap_or(u32::MAX);
+        let mut end = below.unwrap_or(u32::MAX);
         let Self::Bitmap(bitmap) = self else {
             return self.inline().iter().copied().rfind(|id| *id < end && set.contains(*id));
         };
-        let (few, many) = if bitmap.len() <= set.len() { (&**bitmap, set) } else { (set, &**bitmap) };
-        if below.is_none() {
-            // The series of a target are created together, so their ids mostly lie between two of the others.
-            many.range(few.min()?..=few.max()?).next()?;
-            if few.len() > MAX_PROBED_IDS && few.is_disjoint(many) {
+        // The series of a target are created together, so leaping from one set to the other mostly ends in one round.
+        for round in 0u32.. {
+            let own = bitmap.range(..end).next_back()?;
+            end = set.range(..=own).next_back()?;
+            if end == own || bitmap.contains(end) {
+                break;
+            }
+            // Sets that alternate for longer are faster compared as a whole.
+            if round == MAX_LEAPS && below.is_none() && bitmap.is_disjoint(set) {
                 return None;
             }
         }
-        few.range(..end).rfind(|id| many.contains(*id))
+        Some(end)
     }
 
     /// The ids of all `lists`. Adding them one by one would copy the growing arrays of the result each time.
@@ -203,6 +207,9 @@ pub(super) fn push_id(bitmap: &mut RoaringBitmap, id: u32) {
     }
 }
 
+/// So many leaps take about as long as comparing two arrays of ids.
+const MAX_LEAPS: u32 = 4;
+
 /// So many ids are looked up one by one, because an operation on two bitmaps walks whole arrays.
 const MAX_PROBED_IDS: u64 = 64;
 
@@ -211,3 +218,28 @@ const MAX_ARRAY_IDS: u64 = 4096;
 
 /// Fixed heap overhead of a bitmap: the struct, one container and their allocations.
 const BITMAP_BYTES: usize = 96;
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn ids() -> impl Strategy<Value = RoaringBitmap> {
+        let runs = prop::collection::vec((65_400..65_700u32, 1..6u32), 0..25);
+        runs.prop_map(|runs| runs.into_iter().flat_map(|(first, len)| first..first + len).collect())
+    }
+
+    proptest! {
+        #[test]
+        fn the_last_common_id_is_that_of_a_scan(
+            (own, others) in (ids(), ids()),
+            (are_disjoint, below) in (any::<bool>(), prop::option::of(65_400..65_700u32)),
+        ) {
+            let (mut postings, others) = (Postings::default(), if are_disjoint { others - &own } else { others });
+            own.iter().for_each(|id| _ = postings.push(id));
+            let expected = own.iter().rfind(|id| below.is_none_or(|below| *id < below) && others.contains(*id));
+            prop_assert_eq!(postings.last_in(&others, below), expected);
+        }
+    }
+}
