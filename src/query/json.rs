@@ -11,12 +11,15 @@ use std::io::Write;
 use crate::chunked::{BODY_CHUNK_BYTES, ChunkedBody, JsonList};
 use metrolith_model::buckets::{Bucket, buckets, clipped};
 use metrolith_model::number::{format_f, format_json};
-use metrolith_model::{Histogram, Labels};
+use metrolith_model::{Histogram, Labels, prefetch};
 use metrolith_promql::exec::column::Sample;
 use metrolith_promql::exec::result::{InstantSample, QueryValue, RangeSeries};
 
 /// The length of a float sample with all its digits.
 const USUAL_SAMPLE_BYTES: usize = 36;
+
+/// Writing so many label sets takes longer than a read from memory.
+const PREFETCH_DISTANCE: usize = 4;
 
 /// Encodes `{"resultType":…,"result":…}`, with optional `"stats":…`.
 pub struct QueryData {
@@ -28,7 +31,7 @@ pub struct QueryData {
 
 enum ResultEncoder {
     Scalar(String),
-    Vector(JsonList<std::vec::IntoIter<InstantSample>>),
+    Vector(JsonList<Prefetching<InstantSample>>),
     Matrix(Matrix),
 }
 
@@ -57,7 +60,8 @@ impl QueryData {
                 ResultEncoder::Scalar(encode_timestamped(t, |out| push_string(out, &String::from_utf8_lossy(&text)))),
             ),
             QueryValue::Vector(samples) => {
-                ("vector", ResultEncoder::Vector(JsonList::new(samples.into_iter(), push_instant)))
+                let samples = Prefetching::new(samples, |sample| &sample.labels);
+                ("vector", ResultEncoder::Vector(JsonList::new(samples, push_instant)))
             }
             QueryValue::Matrix(series) => ("matrix", ResultEncoder::Matrix(Matrix::new(series))),
         };
@@ -87,6 +91,35 @@ impl ChunkedBody for QueryData {
         has_more || self.tail.fill(out)
     }
 }
+
+/// Yields sorted items, whose labels lie all over memory, and requests those of later items meanwhile.
+pub struct Prefetching<T> {
+    items: std::vec::IntoIter<T>,
+    labels: fn(&T) -> &Labels,
+}
+
+impl<T> Prefetching<T> {
+    pub fn new(items: Vec<T>, labels: fn(&T) -> &Labels) -> Self {
+        Self { items: items.into_iter(), labels }
+    }
+}
+
+impl<T> Iterator for Prefetching<T> {
+    type Item = T;
+
+    fn next(&mut self) -> Option<T> {
+        if let Some(later) = self.items.as_slice().get(PREFETCH_DISTANCE) {
+            prefetch((self.labels)(later).canonical());
+        }
+        self.items.next()
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.items.size_hint()
+    }
+}
+
+impl<T> ExactSizeIterator for Prefetching<T> {}
 
 /// Encodes a matrix. Chunks may end between samples, because a single series can be very large.
 struct Matrix {

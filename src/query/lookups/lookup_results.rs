@@ -5,11 +5,11 @@
 //!
 //! *Not here:* searching heads and blocks (`lookup`).
 
+use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hash};
 
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
-use hashbrown::hash_table::Entry;
 
 use crate::jobs::budget::{BatchedCharge, QueryBudget};
 use metrolith_model::Labels;
@@ -61,6 +61,8 @@ pub(crate) struct LookupResults<'a, T> {
     /// The hash of each item, and its index in `items`.
     index: HashTable<(u64, usize)>,
     hasher: RandomState,
+    /// The index after that of the last item that was found again. Heads and blocks mostly repeat each other's order.
+    expected: usize,
     limit: usize,
     /// Whether the first `limit` items are sorted. The last of them then rules out all greater ones.
     is_truncated: bool,
@@ -76,6 +78,7 @@ impl<'a, T: LookupItem> LookupResults<'a, T> {
             items: Vec::new(),
             index: HashTable::new(),
             hasher: RandomState::default(),
+            expected: 0,
             limit,
             is_truncated: false,
             freed_bytes: 0,
@@ -108,12 +111,26 @@ impl<'a, T: LookupItem> LookupResults<'a, T> {
         if self.limit == 0 || self.last().is_some_and(|last| item >= *last) {
             return 0;
         }
-        let (hash, bytes) = (self.hasher.hash_one(&item), item.bytes());
-        let is_equal = |(other, at): &(u64, usize)| *other == hash && self.items[*at] == item;
-        let Entry::Vacant(entry) = self.index.entry(hash, is_equal, |(hash, _)| *hash) else { return 0 };
-        entry.insert((hash, self.items.len()));
+        let Some(hash) = self.hash_if_new(&item) else { return 0 };
+        let bytes = item.bytes();
+        self.index.insert_unique(hash, (hash, self.items.len()), |(hash, _)| *hash);
         self.items.push(item);
         bytes
+    }
+
+    #[inline]
+    fn hash_if_new<K: Hash + Eq + ?Sized>(&mut self, key: &K) -> Option<u64>
+    where
+        T: Borrow<K>,
+    {
+        if self.items.get(self.expected).is_none_or(|item| item.borrow() != key) {
+            let hash = self.hasher.hash_one(key);
+            let found = self.index.find(hash, |(other, at)| *other == hash && self.items[*at].borrow() == key);
+            let Some((_, at)) = found else { return Some(hash) };
+            self.expected = *at;
+        }
+        self.expected += 1;
+        None
     }
 
     fn truncate(&mut self) {
@@ -136,9 +153,8 @@ impl<'a, T: LookupItem> LookupResults<'a, T> {
 }
 
 impl LookupResults<'_, String> {
-    pub(crate) fn contains(&self, text: &str) -> bool {
-        let hash = self.hasher.hash_one(text);
-        self.index.find(hash, |(other, at)| *other == hash && self.items[*at] == text).is_some()
+    pub(crate) fn contains(&mut self, text: &str) -> bool {
+        self.hash_if_new(text).is_none()
     }
 }
 

@@ -26,7 +26,7 @@ use crate::http::restriction::AsReader;
 use crate::http::tenant::Tenants;
 use metrolith_model::labels::quote_bytes;
 use metrolith_model::{Labels, Matcher, MetadataRow, TenantId, TimeRange};
-use metrolith_query::json::push_labels;
+use metrolith_query::json::{Prefetching, push_labels};
 use metrolith_query::reader::Reader;
 use metrolith_query::{ActiveQuery, JobOutput, Querier, QueryJob, QueryKind, Reach};
 
@@ -57,7 +57,7 @@ pub(super) async fn series(
         Box::pin(async move {
             let series = querier.first_series(&active.job.tenant, &selectors, wanted, &active.budget).await?;
             active.budget.check_series(series.len().min(max_listed) as u64)?;
-            Ok(series)
+            Ok(Prefetching::new(series, |labels| labels))
         })
     });
     let found = found.await.map_err(|e| ApiError::of(&e))?;
