@@ -32,7 +32,7 @@ use metrolith_promql::plan::Plan;
 const SERIES_BYTES: u64 = 1 << 10;
 /// A piece aims at the query's available memory divided by this, because series may be larger.
 const HEADROOM: u64 = 2;
-/// Shards that lie in heads alone are not joined beyond this, because the processor's caches would not hold them.
+/// Shards that share no block are not joined beyond this, because the processor's caches would not hold them.
 const HEAD_PIECE_BYTES: u64 = 16 << 20;
 const READS_IN_FLIGHT: usize = 16;
 
@@ -150,14 +150,12 @@ impl<'a> LocalShare<'a> {
             true => bytes.min(HEAD_PIECE_BYTES),
             false => (series * SERIES_BYTES / self.layout.shards().count().max(1) as u64).max(1),
         };
-        let reads_blocks = |read: &Read<'_>| {
-            self.source
-                .tenants()
-                .iter()
-                .any(|tenant| self.source.querier.has_blocks_from(tenant, read.request.sight.range.start))
+        let reads_shared_blocks = |read: &Read<'_>| {
+            let mut tenants = self.source.tenants().iter().zip(&self.layout.tenants);
+            tenants.any(|(tenant, map)| self.source.querier.has_shared_blocks(tenant, map, read.request.sight.range))
         };
         // Each piece tests all matching series of a compacted block, so helpers divide such reads within a piece.
-        let piece_bytes = match reads.iter().any(reads_blocks) {
+        let piece_bytes = match reads.iter().any(reads_shared_blocks) {
             true => bytes,
             false => HEAD_PIECE_BYTES.max(shard_bytes).min((bytes / (1 + u64::from(has_helper))).max(1)),
         };

@@ -25,7 +25,7 @@ use futures::future::{BoxFuture, OptionFuture, join_all};
 use parking_lot::Mutex;
 
 use super::bucket_probe::BucketRead;
-use super::partitions::ShardSubset;
+use super::partitions::{ShardSubset, sole_shard_of};
 use super::read_trace::ReadTrace;
 use super::sample_filter::SampleFilter;
 use crate::cache::label_cache::LabelCache;
@@ -35,9 +35,10 @@ use crate::querier::Querier;
 use crate::remote::heads_client::RemotePart;
 use crate::remote::wire::HeadQuery;
 use crate::rule::is_lone;
-use metrolith_catalog::meta::{self, shard_of_group};
+use metrolith_catalog::meta::{self, TenantMap, shard_of_group};
 use metrolith_catalog::store::catalog::horizon::Horizon;
 use metrolith_catalog::store::catalog::snapshot::TableSnapshot;
+use metrolith_catalog::store::layout::{HOURLY, RAW};
 use metrolith_env::LongLock;
 use metrolith_ingest::shard::ingester::Shard;
 use metrolith_ingest::shard::machine::LockedShard;
@@ -370,6 +371,16 @@ impl Querier {
     /// Whether the table had samples from `start` on when it was last read. This is only a hint.
     pub(crate) fn has_blocks_from(&self, tenant: &TenantId, start: i64) -> bool {
         self.tables.horizons().get(tenant).is_some_and(|horizon| horizon.newest_ms >= start)
+    }
+
+    /// Whether `range` may have a block that several shards of `map` share. This too is a hint, and reads no table.
+    pub(crate) fn has_shared_blocks(&self, tenant: &TenantId, map: &TenantMap, range: TimeRange) -> bool {
+        let is_shared = |table: Arc<TableSnapshot>| {
+            let mut blocks = table.blocks_in(RAW, range).chain(table.blocks_in(HOURLY, range));
+            blocks.any(|block| sole_shard_of(block, map).is_none())
+        };
+        let table = || self.tables.loaded(&self.meta.current().tables.get(tenant)?.dir(tenant));
+        self.has_blocks_from(tenant, range.start) && table().is_none_or(is_shared)
     }
 
     /// The last table version that added or deleted samples. Flushes and compactions do not count: they only move

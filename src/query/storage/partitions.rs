@@ -70,9 +70,8 @@ impl ShardSubset {
     }
 
     /// Whether a block is the flush of another shard, and so has no selected series.
-    pub(crate) fn rules_out(&self, Block { tags, .. }: &Block) -> bool {
-        let precedes_split = |shard| self.map.splits.of_shard(shard).any(|split| tags.sequence <= split.flushed);
-        tags.epoch == Some(self.epoch()) && tags.shard.is_some_and(|it| !self.may_overlap(it) && !precedes_split(it))
+    pub(crate) fn rules_out(&self, block: &Block) -> bool {
+        sole_shard_of(block, &self.map).is_some_and(|shard| !self.may_overlap(shard))
     }
 
     fn has(&self, shard: ShardId) -> bool {
@@ -88,6 +87,12 @@ impl ShardSubset {
         let is_in_part = || self.part.count == 1 || u64::from(series.key.0) % self.part.count == self.part.index;
         self.has(self.map.shard_of(series)) && is_in_part()
     }
+}
+
+/// The shard of `map` that has all series of a block, if the block is its flush.
+pub(crate) fn sole_shard_of(Block { tags, .. }: &Block, map: &TenantMap) -> Option<ShardId> {
+    let precedes_split = |shard| map.splits.of_shard(shard).any(|split| tags.sequence <= split.flushed);
+    tags.shard.filter(|shard| tags.epoch == Some(map.map.epoch) && !precedes_split(*shard))
 }
 
 /// Returns a tenant's shard map if exactly one epoch is live. A union of tenants may use any shard.

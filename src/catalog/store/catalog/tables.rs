@@ -266,8 +266,8 @@ impl Tables {
         Ok(tables)
     }
 
-    /// Unlike [`Self::cached`], it leaves no entry for a tenant without a table.
-    fn loaded(&self, dir: &TableDir) -> Option<Arc<TableSnapshot>> {
+    /// The cached snapshot, however old. Leaves no entry for a tenant without a table.
+    pub fn loaded(&self, dir: &TableDir) -> Option<Arc<TableSnapshot>> {
         self.is_cached(dir).then(|| self.cached(dir))?.current.load_full()
     }
 
