@@ -120,7 +120,8 @@ function Health() {
   /** @type {import('./core/api.js').Load<import('./cluster/health.js').Cluster>} */
   const { data, error } = useLoad((signal) => call('cluster', {}, { signal }), [], { live: 'cluster' });
   if (!data && !error) return null;
-  const { nodes = [], moves = [], findings } = data ?? {};
+  const { nodes = [], moves = [], verdict } = data ?? {};
+  const findings = verdict?.problems;
   const size = formatCount(nodes.length, 'node');
   /** @type {[import('./parts/content.js').Level, string]} */
   let [level, text] = ['well', nodes.length === 1 ? `${size}, well` : `${size}, all well`];

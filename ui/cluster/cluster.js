@@ -13,7 +13,7 @@ import { Restricted } from '../parts/actions.js';
 import { loaded, Sign, Snippet, When } from '../parts/content.js';
 import { classes } from '../parts/controls.js';
 import { Card } from '../parts/figures.js';
-import { growthCommands, nodesOf, remarks, tolerance } from './health.js';
+import { growthCommands, nodesOf, remarks } from './health.js';
 import { NodeDetails, NodeTable } from './nodes.js';
 import { GroupDetails, Moves, ShardGrid } from './shards.js';
 
@@ -35,15 +35,16 @@ function verdict(level, title, ...lines) {
 
 /** @param {{cluster: Cluster, isOutdated: boolean}} props */
 function Findings({ cluster, isOutdated }) {
-  const { findings } = cluster;
-  if (isOutdated || !findings) {
+  if (isOutdated || !cluster.verdict) {
     return verdict('unknown', 'The state of the cluster is unknown', 'Open this page on another node.');
   }
+  const { problems, tolerance } = cluster.verdict;
   return [
-    findings.length === 0 && verdict('well', 'No problem is known'),
-    findings.map(({ severity, summary, action, alert }) => verdict(severity, summary,
-      action.split('`').map((text, index) => (index % 2 ? h('code', null, text) : text)), `Runbook: ${alert}`)),
-    verdict('info', tolerance(cluster), remarks(cluster)),
+    problems.length === 0 && verdict('well', 'No problem is known'),
+    problems.map(({ severity, summary, action, alert }) => verdict(severity, summary,
+      action.split('`').map((text, index) => (index % 2 ? h('code', null, text) : text)),
+      alert && ['Runbook: ', h('a', { href: `../runbook#${alert.toLowerCase()}` }, alert)])),
+    tolerance && verdict('info', tolerance, remarks(cluster)),
   ];
 }
 

@@ -1,9 +1,8 @@
 /**
- * Counts the replicas of a cluster: how many nodes may fail, and what adding, draining or removing a node takes.
+ * Counts the replicas of a cluster: what adding, draining or removing a node takes.
  *
- * *Invariants:* pure; counts rest on the replicas that vote now, not on those that are planned; a failure is called
- * harmless only if every group has a leader and would keep a majority.
- * *Not here:* the node's findings, and its own checks of a change, which have the last word.
+ * *Invariants:* pure; counts rest on the replicas that vote now, not on those that are planned.
+ * *Not here:* the node's verdict, and its own checks of a change, which have the last word.
  */
 
 import { formatCount, shellQuote } from '../core/format.js';
@@ -22,7 +21,7 @@ import { formatCount, shellQuote } from '../core/format.js';
  *   secondsLeft: number | null}} Move
  * @typedef {{bucket: string | null, epoch: number, shards: number, replication: number, protocolLevel: number,
  *   epochs: {epoch: number, shards: number}[], unavailable: string | null, seenFrom: number | null, nodes: Node[],
- *   groups: Group[], moves: Move[], findings?: Finding[],
+ *   groups: Group[], moves: Move[], verdict?: {problems: Finding[], tolerance: string | null} | null,
  *   nodeAuthentication?: 'none' | 'secret' | 'tls' | 'closed'}} Cluster
  * @typedef {{severity: 'critical' | 'warning', node: string | null, summary: string, action: string,
  *   alert: string}} Finding
@@ -78,28 +77,6 @@ export function spareVoters(cluster, group) {
 function lostShards(cluster) {
   return cluster.groups.filter((group) => group.shard !== null && spareVoters(cluster, group) < 0
     && (group.epoch === cluster.epoch || cluster.unavailable));
-}
-
-/** Says how many nodes may fail. @param {Cluster} cluster */
-export function tolerance(cluster) {
-  const { nodes, groups, findings = [] } = cluster;
-  if (nodes.length === 1) return 'Writes, queries and rules stop when this node stops';
-  const answering = nodes.filter(({ answers }) => answers);
-  const further = answering.length < nodes.length ? 'further ' : '';
-  const spare = Math.min(...groups.map((group) => spareVoters(cluster, group)));
-  const needed = answering.filter(({ id }) =>
-    groups.some((group) => spareVoters(cluster, group) <= 0 && votersOf(cluster, group).includes(id)));
-  if (spare < 0 || needed.length === answering.length) return `No ${further}node may fail`;
-  if (spare === 0) return `${listNames(needed)} must not fail now`;
-  const sole = answering.filter(({ name }) =>
-    findings.some(({ node, alert }) => node === name && alert === 'MetrolithWorkUnshared'));
-  if (sole.length > 0) return `${listNames(sole)} must not fail now`;
-  // A node that answers may be unable to stand in for another, as with a full disk.
-  const isUnsure = findings.some(({ node, severity }) =>
-    severity === 'critical' && answering.some(({ name }) => name === node));
-  return isUnsure || groups.some(({ leader }) => !answering.some(({ id }) => id === leader))
-    ? 'Wait before you stop a node'
-    : `Any ${spare === 1 ? `one ${further}node` : `${spare} ${further}nodes`} may fail now`;
 }
 
 /** Other things that an operator should know, one sentence each. @param {Cluster} cluster */

@@ -3,14 +3,14 @@
 //! *Invariants:* no I/O. The work is linear in the groups and the reports. A group whose leader has not reported is
 //! assumed to match its placement.
 //!
-//! *Not here:* collecting the reports (`monitor`), a node's checks of itself (`local`).
+//! *Not here:* collecting the reports (`monitor`), a node's checks of itself (`local`), quorums (`availability`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::Availability;
 use super::settings::WORK;
-use metrolith_catalog::meta::placement::copies;
-use metrolith_catalog::meta::{META, State, protocol};
+use metrolith_catalog::meta::{State, protocol};
 use metrolith_config::Role;
 use metrolith_env::problems::kinds;
 use metrolith_env::problems::{Problem, TICK, list};
@@ -38,12 +38,9 @@ pub(super) struct Survey<'a> {
 
 impl Survey<'_> {
     pub(super) fn problems(&self) -> Vec<Problem> {
-        let unreachable = self.unreachable().map(|node| {
-            let (name, me) = (self.state.name_of(node), self.state.name_of(self.me));
-            Problem::new(&kinds::NODE_UNREACHABLE, format!("{name} does not answer {me}.")).on(&name)
-        });
         let compared = [self.network(), self.zones(), self.roles(), self.releases(), self.settings(), self.targets()];
-        let mut all: Vec<Problem> = unreachable.chain(self.replicas()).chain(compared.into_iter().flatten()).collect();
+        let mut all = self.availability().problems();
+        all.extend(compared.into_iter().flatten());
         all.extend(self.unshared_work().into_iter().chain(self.stopped_work()));
         all.extend(self.reported().iter().filter_map(Problem::of_finding));
         // One outage should page once.
@@ -53,9 +50,12 @@ impl Survey<'_> {
         all
     }
 
-    /// A node that has been replaced is not expected to answer.
-    pub(super) fn unreachable(&self) -> impl Iterator<Item = NodeId> {
-        self.state.nodes.values().filter(|node| !node.is_lost() && !self.answers(node.id)).map(|node| node.id)
+    pub(super) fn availability(&self) -> Availability<'_> {
+        let moving = self.reports.values().flat_map(|report| &report.moving_groups);
+        let voters =
+            moving.map(|led| (GroupId(led.group), led.voting_nodes.iter().copied().map(NodeId).collect_tree()));
+        let answering = self.reports.keys().copied().collect_tree();
+        Availability { me: self.me, state: self.state, answering, voters: voters.collect_tree() }
     }
 
     fn answers(&self, node: NodeId) -> bool {
@@ -89,42 +89,6 @@ impl Survey<'_> {
             finding
         };
         merged.into_values().map(merge).collect()
-    }
-
-    fn replicas(&self) -> Vec<Problem> {
-        let moving = self.reports.values().flat_map(|report| &report.moving_groups);
-        let moving: BTreeMap<GroupId, &Vec<u64>> =
-            moving.map(|led| (GroupId(led.group), &led.voting_nodes)).collect_tree();
-        // A single node is a deployment of its own, not a cluster that lacks two nodes.
-        let wanted = if self.state.has_single_stateful_node() { 1 } else { copies::desired(self.state.replication) };
-        let (mut lost, mut short, mut found) = (Vec::new(), Vec::new(), Vec::new());
-        for (group, placement) in self.state.groups.iter().filter(|(group, _)| !self.state.emptied.contains(group)) {
-            let voters: Vec<NodeId> = match moving.get(group) {
-                Some(nodes) => nodes.iter().copied().map(NodeId).collect(),
-                None => placement.replicas.values().copied().collect(),
-            };
-            let answering = voters.iter().filter(|node| self.answers(**node)).count();
-            if answering * 2 <= voters.len() {
-                lost.push(*group);
-            } else if answering < wanted && group.shard().is_some() {
-                short.push(*group);
-            }
-        }
-        let names = |groups: &[GroupId]| list(groups.iter().map(|group| group.name()));
-        if !lost.is_empty() {
-            let effect = match (lost.iter().any(|group| group.shard().is_some()), lost.contains(&META)) {
-                (true, _) => "Writes and queries fail",
-                (false, true) => "Flushes and moves have stopped",
-                (false, false) => "Rules have stopped",
-            };
-            let summary = format!("{effect}: {} reaches no majority of {}.", self.state.name_of(self.me), names(&lost));
-            found.push(Problem::new(&kinds::MAJORITY_LOST, summary));
-        }
-        if !short.is_empty() {
-            let summary = format!("Fewer than {wanted} replicas answer for {}.", names(&short));
-            found.push(Problem::new(&kinds::REPLICAS_MISSING, summary));
-        }
-        found
     }
 
     fn network(&self) -> Option<Problem> {
@@ -229,7 +193,7 @@ impl Survey<'_> {
             let summary = summary_of(&kinds::WORK_STOPPED).or_else(first)?;
             Some(Problem::new(&kinds::WORK_STOPPED, summary).on(&name).after(TICK))
         };
-        self.unreachable().filter_map(problem).collect()
+        self.availability().unreachable().filter_map(problem).collect()
     }
 
     fn targets(&self) -> Option<Problem> {

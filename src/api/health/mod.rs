@@ -12,6 +12,7 @@
 //!
 //! *Not here:* readiness (`api::http`), built-in alerts (`alerting::notify`), kinds and timing (`problems`).
 
+mod availability;
 pub mod bucket;
 mod cluster;
 mod local;
@@ -22,6 +23,7 @@ mod rule_inputs;
 mod settings;
 mod tenants;
 
+pub(crate) use availability::Availability;
 pub use local::Sources;
 pub(crate) use local::WebStatus;
 pub use monitor::Monitor;

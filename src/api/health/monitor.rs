@@ -97,7 +97,7 @@ impl Monitor {
         let mut findings = record_verdict(register, survey.problems());
         findings.extend(survey.reported().into_iter().filter(|unknown| Problem::of_finding(unknown).is_none()));
         findings.cold_sort_by_key(Kind::rank);
-        let unreachable_nodes = survey.unreachable().count() as u32;
+        let unreachable_nodes = survey.availability().unreachable().count() as u32;
         HealthVerdict { findings, reachable_nodes: reports.len() as u32, unreachable_nodes }
     }
 

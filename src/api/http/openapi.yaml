@@ -478,7 +478,7 @@ paths:
   /api/v1/features:
     get: {tags: [status], operationId: features, summary: Supported and enabled features by category, responses: *object_replies}
   /api/v1/cluster:
-    get: {tags: [status], operationId: cluster, summary: 'Nodes with their resources, shards, replica placement, leaders and moves', description: '`findings` lists what is wrong, critical ones first. Each has `kind`, `severity`, `node` (null for the whole cluster), `summary`, `action` and the name of its `alert`. The `resources` of a node include `fsyncSeconds`, and `roundTripSeconds` by the id of each node that it has probed.', parameters: [{name: members, in: query, description: 'With `all`, reports `members` for every group with a reachable leader, not only groups with a local replica', schema: {type: string, enum: [all]}}], responses: *object_replies}
+    get: {tags: [status], operationId: cluster, summary: 'Nodes with their resources, shards, replica placement, leaders and moves', description: '`findings` lists what is wrong, critical ones first. Each has `kind`, `severity`, `node` (null for the whole cluster), `summary`, `action` and the name of its `alert`. Findings begin and end up to 20 s late. `verdict.problems` is the same list with silent nodes and lost quorums as this request sees them, and `verdict.tolerance` says how many nodes may fail, or is null if too many have. The `resources` of a node include `fsyncSeconds`, and `roundTripSeconds` by the id of each node that it has probed.', parameters: [{name: members, in: query, description: 'With `all`, reports `members` for every group with a reachable leader, not only groups with a local replica', schema: {type: string, enum: [all]}}], responses: *object_replies}
   /api/v1/status/buildinfo:
     get: {tags: [status], operationId: status_buildinfo, summary: Build information, responses: *object_replies}
   /api/v1/status/senders:
@@ -704,7 +704,7 @@ paths:
       - &p_tenant_search {name: search, in: query, description: 'List only tenants whose name contains this text, ignoring case', schema: {type: string}}
       responses: *object_replies
   /api/v1/status/tenant:
-    get: {tags: [status], operationId: tenant, summary: The limits of the tenant and its use of them, parameters: *tenant, responses: *object_replies}
+    get: {tags: [status], operationId: tenant, summary: The limits of the tenant and its use of them, description: '`retention` has a row for each retention rule, and a last one whose `match` is null. `samples` and `rollups` are durations, where `0s` is for ever; `rollups` is null if none are written.', parameters: *tenant, responses: *object_replies}
   /api/v1/events:
     get:
       tags: [status]
@@ -1073,6 +1073,7 @@ paths:
       summary: Tenants with their limits and their use of them
       parameters:
       - *p_tenant_search
+      - {name: api_limit, in: query, description: Only tenants for which the API has set this limit, schema: {type: string}}
       - {name: sort, in: query, description: '`utilisation` and `series` put the highest first', schema: {enum: [utilisation, series, name], default: utilisation}}
       - {name: limit, in: query, description: Maximum number of tenants, schema: {type: integer, minimum: 0, maximum: 500, default: 50}}
       - {name: offset, in: query, description: Number of tenants to skip, schema: {type: integer, minimum: 0, default: 0}}

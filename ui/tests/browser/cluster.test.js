@@ -61,6 +61,11 @@ pageTest('a node is drained, activated and removed', async (page) => {
   await eventually('its replicas have moved', async () => (await node.get('cluster?members=all')).settled);
   await change('Remove');
   await page.getByText('The cluster has no node of this name').waitFor();
+  const { verdict } = await eventually('it knows of its removal', async () => {
+    const own = await spare.get('cluster');
+    return own.nodes.length === 1 && own;
+  });
+  assert.deepEqual([verdict.problems[0].summary, verdict.tolerance], ['This node was removed from its cluster.', null]);
   await spare.stop();
 });
 
@@ -133,6 +138,8 @@ pageTest('after one failure the cluster works, and no further node may fail', as
   await page.locator('.verdict', { hasText: 'MetrolithNodeUnreachable' }).getByRole('heading', { name: 'n3' })
     .waitFor();
   await page.getByRole('link', { name: /3 nodes, \d problem/ }).waitFor();
+  const runbook = await page.getByRole('link', { name: 'MetrolithNodeUnreachable' }).evaluate((link) => String(link));
+  assert.equal(runbook, `${node.url}/runbook#metrolithnodeunreachable`);
   // Four shards, meta and alerting.
   assert.equal(await replicas(page, 'missing'), 6);
   await eventually('a write succeeds', () => write().then(() => true, () => false));
@@ -146,9 +153,12 @@ pageTest('after one failure the cluster works, and no further node may fail', as
 });
 
 pageTest('after two failures it fails, and without the node the state is unknown', async (page) => {
-  await page.goto('cluster?node=n2');
   await second.stop();
-  await page.locator('.verdict-critical').getByRole('heading', { name: 'majority' }).first().waitFor();
+  await page.goto('cluster?node=n2');
+  await page.locator('.verdict').first().waitFor();
+  const headings = await page.locator('.verdict').getByRole('heading').allInnerTexts();
+  assert.match(headings[0], /^Writes and queries fail/, 'the first answer shows the outage');
+  assert.doesNotMatch(headings.join(), /may fail/);
   assert.equal(await page.getByRole('button', { name: /Drain|Remove/ }).count(), 0);
   await assert.rejects(node.get('query?query=up'), /503/);
   await node.stop();

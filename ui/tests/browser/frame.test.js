@@ -148,10 +148,10 @@ pageTest('the header follows the findings, not the replicas that are planned', a
       ...rest, nodes: [own, silent], unavailable: 'shard 0: no majority of its replicas answers',
       groups: groups.map((group) => ({ ...group, replicas: [{ node: silent.id }] })),
       moves: isMoving ? groups.map(({ group }) => ({ group, from: [own.id], to: [silent.id] })) : [],
-      findings: isMoving ? [] : [{
+      verdict: { problems: isMoving ? [] : [{
         kind: 'majority_lost', severity: 'critical', node: null, alert: 'MetrolithMajorityLost',
         summary: 'Writes and queries fail.', action: 'Start the nodes.',
-      }],
+      }] },
     };
     await route.fulfill({ json: { data } });
   });

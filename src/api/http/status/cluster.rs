@@ -14,6 +14,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::cluster_reports::ClusterReports;
+use crate::health::Availability;
 use crate::http::app::App;
 use crate::http::params::Params;
 use crate::http::reply::{ApiError, ErrorType, no_data, success};
@@ -59,6 +60,16 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
     let group = |(id, placement): (&GroupId, &Placement)| {
         describe_group(*id, placement, members.get(id), leaders.get(id).copied())
     };
+    let (me, findings) = (app.cluster.peers.me().map(|me| me.node), app.cluster.peers.health().findings());
+    let voters = reports.voters(&members);
+    let moves = reports.moves(&state, &voters);
+    let verdict = me.map(|me| {
+        let availability = Availability { me, state: &state, answering: reachable.clone(), voters };
+        let reaches_leader = |node| leaders.get(&meta::META).is_none_or(|leader| reports.has_answered(node, *leader));
+        let problems = availability.refresh(findings.clone(), reaches_leader);
+        let tolerance = availability.tolerance(&problems, &leaders);
+        json!({"problems": Value::from_iter(problems.iter().map(describe_finding)), "tolerance": tolerance})
+    });
     Ok(success(&json!({
         "cluster": state.cluster.map(|id| id.to_string()),
         "bucket": state.bucket,
@@ -73,11 +84,12 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
         "epochs": state.epochs.iter().map(|map| json!({"epoch": map.epoch.0, "shards": map.shards})).collect::<Vec<_>>(),
         // Shards that can serve neither reads nor writes, with the reason.
         "unavailable": state.describe_quorum_loss(&state.shards_without_majority(&reachable), &reachable),
-        "findings": app.cluster.peers.health().findings().iter().map(describe_finding).collect::<Vec<_>>(),
-        "seenFrom": app.cluster.peers.me().map(|me| me.node.0),
+        "findings": findings.iter().map(describe_finding).collect::<Vec<_>>(),
+        "verdict": verdict,
+        "seenFrom": me.map(|me| me.0),
         "nodes": state.nodes.values().map(node).collect::<Vec<_>>(),
         "groups": state.groups.iter().map(group).collect::<Vec<_>>(),
-        "moves": reports.moves(&state, &members),
+        "moves": moves,
         // Whether all groups match their placement and no move is planned; only reported with `members=all`.
         "settled": include_remote.then(|| is_placement_stable(&state, &members, &reachable)),
     })))

@@ -70,16 +70,26 @@ impl ClusterReports {
         }))
     }
 
-    /// The moves under way. `members` serves for groups whose leader has not reported.
-    pub(super) fn moves(&self, state: &meta::State, members: &BTreeMap<GroupId, Members>) -> Vec<Value> {
+    /// Whether `node` has lately answered a probe of `prober`.
+    pub(super) fn has_answered(&self, node: NodeId, prober: NodeId) -> bool {
+        node == prober || self.nodes.get(&prober).is_some_and(|report| report.round_trip_seconds.contains_key(&node.0))
+    }
+
+    /// The nodes that vote in each group, as far as known. `members` serves for groups whose leader has not reported.
+    pub(super) fn voters(&self, members: &BTreeMap<GroupId, Members>) -> BTreeMap<GroupId, BTreeSet<NodeId>> {
+        let mut voters: BTreeMap<GroupId, BTreeSet<NodeId>> =
+            members.iter().map(|(group, known)| (*group, known.voters.values().copied().collect_tree())).collect_tree();
+        voters.extend(self.led_groups.iter().map(|(group, (_, nodes))| (*group, nodes.clone())));
+        // A replica that has only just started knows no voters.
+        voters.retain(|_, nodes| !nodes.is_empty());
+        voters
+    }
+
+    /// The moves under way.
+    pub(super) fn moves(&self, state: &meta::State, voters: &BTreeMap<GroupId, BTreeSet<NodeId>>) -> Vec<Value> {
         let describe = |(group, placement): (&GroupId, &Placement)| {
-            let voters = match self.led_groups.get(group) {
-                Some((_, voters)) => voters.clone(),
-                None => members.get(group)?.voters.values().copied().collect_tree(),
-            };
-            let placed = placement.voting_nodes();
-            // A replica that has only just started knows no voters.
-            (voters != placed && !voters.is_empty()).then(|| self.describe_move(*group, &voters, &placed))
+            let (voters, placed) = (voters.get(group)?, placement.voting_nodes());
+            (*voters != placed).then(|| self.describe_move(*group, voters, &placed))
         };
         state.groups.iter().filter_map(describe).collect()
     }
