@@ -50,6 +50,8 @@ async fn starting_response(path: &str, progress: &Mutex<Option<String>>) -> Resp
     let mut response = (StatusCode::SERVICE_UNAVAILABLE, format!("this node is starting\n{progress}")).into_response();
     let headers = response.headers_mut();
     headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+    // A browser has no script of ours yet that could try again.
+    headers.insert(header::REFRESH, HeaderValue::from_static("1"));
     headers.insert(health::STOPPING_HEADER, HeaderValue::from_static("false"));
     response
 }
@@ -70,10 +72,11 @@ mod tests {
             router.clone().oneshot(request).await.unwrap()
         };
         assert_eq!(fetch("/-/healthy").await.status(), 200);
-        for path in ["/-/ready", "/api/v1/write", "/metrics"] {
+        for path in ["/-/ready", "/api/v1/write", "/metrics", "/ui/jobs"] {
             let response = fetch(path).await;
             assert_eq!(response.status(), 503, "{path}");
             assert_eq!(response.headers()[header::RETRY_AFTER], "1");
+            assert_eq!(response.headers()[header::REFRESH], "1");
         }
         startup_router.set_progress(Some("half done".into()));
         let text = axum::body::to_bytes(fetch("/-/ready").await.into_body(), 100).await.unwrap();
