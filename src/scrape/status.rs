@@ -78,11 +78,11 @@ impl Manager {
     pub async fn targets(&self, tenant: &TenantId, pool: Option<&str>, active: bool, dropped: bool) -> Targets {
         let request = ReportRequest { pool: pool.map(str::to_owned), active, dropped, ..ReportRequest::default() };
         let (reports, warnings) = self.collect(tenant, request).await;
-        let context = Arc::clone(&self.context);
-        let combined = offload(async move { combine(reports, &|node| context.name_of(node)) }).await;
+        let (context, wanted) = (Arc::clone(&self.context), pool.map(str::to_owned));
+        let combined = offload(async move { combine(reports, wanted.as_deref(), &|node| context.name_of(node)) }).await;
         let combined = combined.unwrap_or_else(|e| Err(e.to_string()));
         let mut targets = combined.unwrap_or_else(|reason| Targets { warnings: vec![reason], ..Targets::default() });
-        shorten(&mut targets.warnings, pool);
+        shorten(&mut targets.warnings);
         targets.warnings.extend(warnings);
         targets.warnings.extend(self.supplied.borrow().warnings(tenant));
         targets
@@ -174,7 +174,7 @@ impl Manager {
     }
 }
 
-fn combine(reports: Vec<Report>, name_of: &dyn Fn(NodeId) -> String) -> Result<Targets, String> {
+fn combine(reports: Vec<Report>, wanted: Option<&str>, name_of: &dyn Fn(NodeId) -> String) -> Result<Targets, String> {
     let (mut pools, mut scrapes, mut targets) =
         (Vec::<proto::Pool>::new(), BTreeMap::<u64, proto::Scrape>::new(), Targets::default());
     for report in reports {
@@ -197,7 +197,9 @@ fn combine(reports: Vec<Report>, name_of: &dyn Fn(NodeId) -> String) -> Result<T
         for labels in &pool.dropped {
             targets.dropped.push(DroppedTarget { pool: pool.name.clone(), discovered_labels: decode_labels(labels)? });
         }
-        targets.warnings.extend(pool.problems);
+        if wanted.is_none_or(|wanted| wanted == pool.name) {
+            targets.warnings.extend(pool.problems);
+        }
         *targets.dropped_counts.entry(pool.name).or_default() += pool.dropped_count;
     }
     targets.active.sort_by(|a, b| (&a.pool, &a.labels).cmp(&(&b.pool, &b.labels)));
@@ -221,11 +223,10 @@ fn metadata_row(row: proto::Metadata) -> MetadataRow {
     MetadataRow { metric: row.metric.into(), kind, help: row.help.into(), unit: row.unit.into() }
 }
 
-/// One failing API server gives every job a warning. Those of the wanted pool are kept first.
-fn shorten(warnings: &mut Vec<String>, pool: Option<&str>) {
+/// One failing API server gives every job a warning.
+fn shorten(warnings: &mut Vec<String>) {
     const MAX_WARNINGS: usize = 100;
     if warnings.len() > MAX_WARNINGS {
-        warnings.sort_by_key(|warning| !pool.is_some_and(|pool| warning.contains(pool)));
         let more = warnings.split_off(MAX_WARNINGS).len();
         warnings.push(format!("and {more} more warnings: ask for one scrape pool to see its own"));
     }
@@ -236,10 +237,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_warnings_are_counted_and_those_of_the_wanted_pool_stay() {
-        let mut warnings = Vec::from_iter((0..1000).map(|n| format!("job j{n}: away")));
-        shorten(&mut warnings, Some("j999"));
-        assert_eq!((warnings.len(), &*warnings[0]), (101, "job j999: away"));
-        assert!(warnings[100].starts_with("and 900 more"));
+    fn many_warnings_are_counted_and_a_wanted_pool_has_only_its_own() {
+        let pool =
+            |n| proto::Pool { name: format!("j{n}"), problems: vec![format!("job j{n}: away")], ..Default::default() };
+        let warnings_of = |wanted| {
+            let report = Report { pools: (0..1000).map(pool).collect(), ..Report::default() };
+            let mut warnings = combine(vec![report], wanted, &|_| String::new()).unwrap().warnings;
+            shorten(&mut warnings);
+            warnings
+        };
+        assert_eq!(warnings_of(Some("j999")), ["job j999: away"]);
+        assert_eq!(warnings_of(None)[100..], ["and 900 more warnings: ask for one scrape pool to see its own"]);
     }
 }

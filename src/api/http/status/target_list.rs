@@ -27,13 +27,12 @@ pub(super) async fn list(source: TargetSource, params: Params) -> Result<Respons
     let request = TargetListRequest::of(&params)?;
     // The counts need the active targets of all pools.
     let mut found = source.targets(None, true, false).await?;
-    let mut warnings = std::mem::take(&mut found.warnings);
-    if request.state == Some("dropped") && !source.team.is_restricted() {
-        let dropped = source.targets(request.pool.as_deref(), false, true).await?;
-        warnings.retain(|warning| !dropped.warnings.contains(warning));
-        warnings.extend(dropped.warnings);
-        found.dropped = dropped.dropped;
+    let wants_dropped = request.state == Some("dropped");
+    if wants_dropped || request.pool.is_some() {
+        let wanted = source.targets(request.pool.as_deref(), true, wants_dropped).await?;
+        (found.dropped, found.warnings) = (wanted.dropped, wanted.warnings);
     }
+    let warnings = std::mem::take(&mut found.warnings);
     let pools = source.pools(&found.active);
     let data = compute(move || request.answer(&pools, &found).to_string()).await?;
     Ok(enveloped(data, &warnings, &[], None))
