@@ -149,10 +149,23 @@ impl Limits {
             .chain([(self.retention, self.retention_1h)])
     }
 
+    /// The selector of each item of [`Self::periods`].
+    fn selectors(&self) -> impl Iterator<Item = Option<&str>> {
+        self.retention_rules.0.iter().map(|rule| Some(rule.selector.as_str())).chain([None])
+    }
+
     /// Each rule's selector with the time for which anything of its series is kept, and last `None` for all others.
     pub fn keeps_by_selector(&self) -> impl Iterator<Item = (Option<&str>, i64)> {
-        let selectors = self.retention_rules.0.iter().map(|rule| Some(rule.selector.as_str())).chain([None]);
-        selectors.zip(self.periods().map(|periods| keep_of(periods, true)))
+        self.selectors().zip(self.periods().map(|periods| keep_of(periods, true)))
+    }
+
+    /// The retention in effect for each rule and for all other series, as the API shows it.
+    pub fn describe_retention(&self) -> Value {
+        let rows = self.selectors().zip(self.periods()).map(|(selector, (raw, rollups))| {
+            let rollups = self.writes_rollups().then(|| if rollups.is_zero() { raw } else { rollups });
+            json!({"match": selector, "samples": raw.show(), "rollups": rollups.map(|keep| keep.show())})
+        });
+        rows.collect()
     }
 
     /// The matchers of all retention rules.

@@ -7,7 +7,7 @@
 
 import { Fragment, h, useState } from '../vendor/libs.js';
 import { request } from '../core/api.js';
-import { formatCount, formatDuration, formatNumber, formatValue } from '../core/format.js';
+import { formatCount, formatDuration, formatNumber, formatRough, formatValue } from '../core/format.js';
 import { hrefWith, param } from '../core/state.js';
 import { adminRequirement, Confirm, isAdmin } from '../parts/actions.js';
 import { Notice, RowLink, Sign, table } from '../parts/content.js';
@@ -52,7 +52,7 @@ function disk({ resources }) {
 /** @param {Node} node */
 function clock({ answers, clockOffsetSeconds: offset }) {
   if (!answers || offset === null) return '–';
-  return `${offset > 0 ? '+' : ''}${formatValue(offset, 'seconds')}`;
+  return `${offset > 0 ? '+' : ''}${formatRough(offset, 'seconds')}`;
 }
 
 /** @param {Node} node */
@@ -65,7 +65,7 @@ function uptime({ resources }) {
 function roundTrips(cluster, { resources }) {
   const seconds = resources?.roundTripSeconds ?? {};
   return cluster.nodes.filter(({ id }) => seconds[id]).sort((a, b) => seconds[b.id] - seconds[a.id])
-    .map(({ id, name }) => `${formatValue(seconds[id], 'seconds')} to ${name}`);
+    .map(({ id, name }) => `${formatRough(seconds[id], 'seconds')} to ${name}`);
 }
 
 /** @param {{cluster: Cluster, compact: boolean}} props */
@@ -85,7 +85,7 @@ export function NodeTable({ cluster, compact }) {
     !compact && { title: 'Log', wide: true, numeric: true,
       cell: (node) => formatValue(node.resources?.logBytes, 'bytes') },
     !compact && { title: 'Fsync', wide: true, numeric: true,
-      cell: (node) => formatValue(node.resources?.fsyncSeconds, 'seconds') },
+      cell: (node) => formatRough(node.resources?.fsyncSeconds ?? undefined, 'seconds') },
     !compact && { title: 'Round trip', wide: true, numeric: true,
       cell: (node) => roundTrips(cluster, node)[0] ?? '–' },
     !compact && { title: 'Clock offset', wide: true, numeric: true, cell: clock },
@@ -177,7 +177,7 @@ export function NodeDetails({ cluster, name, onChange }) {
       ['Heads', h(Utilisation, { used: resources.headBytes, limit: resources.headLimitBytes, unit: 'bytes' })],
       ['File system', disk(node)],
       ['Log', formatValue(resources.logBytes, 'bytes')],
-      ['Fsync', formatValue(resources.fsyncSeconds, 'seconds')],
+      ['Fsync', formatRough(resources.fsyncSeconds ?? undefined, 'seconds')],
       ['Round trip', roundTrips(cluster, node).join(', ')],
     ] })));
 }

@@ -47,11 +47,11 @@ function tightestLimit({ usage }) {
   return usage.reduce((tightest, use) => (share(use) > share(tightest) ? use : tightest));
 }
 
-/** The configured values of the tenant's own limits, or an example, as YAML. @param {Tenant} tenant */
+/** The tenant's own limits as they are in force, or an example, as YAML. @param {Tenant} tenant */
 function overrides(tenant) {
   const names = new Set([...Object.keys(tenant.origins), tightestLimit(tenant).name]);
   const value = (/** @type {string} */ text) => (/^(\w+|\[\{.*\}\])$/.test(text) ? text : JSON.stringify(text));
-  const lines = [...names].map((name) => `    ${name}: ${value(tenant.configuredLimits[name] ?? tenant.limits[name])}`);
+  const lines = [...names].map((name) => `    ${name}: ${value(tenant.limits[name])}`);
   return ['overrides:', `  ${JSON.stringify(tenant.tenant)}:`, ...lines].join('\n');
 }
 

@@ -1,7 +1,7 @@
 /** Blocks a query for a time, and lifts such blocks. The entries of the configuration file are not shown. */
 
 import { h, useState } from '../vendor/libs.js';
-import { call, session, useLoad } from '../core/api.js';
+import { call, MAX_ROWS, session, useLoad } from '../core/api.js';
 import { now } from '../core/state.js';
 import { secondsOf, toRfc3339 } from '../core/time.js';
 import { Confirm } from '../parts/actions.js';
@@ -32,26 +32,37 @@ export function Block({ job: { tenant, query }, onClose }) {
   const [hours, setHours] = useState('24');
   const run = () => replace(tenant, query, [{ pattern: query, reason, created_by: session.value?.user ?? undefined,
     expires_at: toRfc3339(Math.round(now()) + 3600 * Number(hours)) }]);
-  return h(Confirm, { title: 'Block this query', verb: 'Block', run, onClose, disabled: !reason.trim() },
+  return h(Confirm, { title: `Block this query of ${tenant}`, verb: 'Block', run, onClose,
+    disabled: !reason.trim() },
     h('div', { class: 'query-text' }, h(Query, { query })),
     h(TextField, { label: 'Reason, which its callers get as an error', value: reason, onInput: setReason }),
     h(Segments, { label: 'Duration', value: hours, onChange: setHours,
       options: [['1', '1 h'], ['24', '1 d'], ['168', '7 d'], ['720', '30 d']] }));
 }
 
-/** @param {{tenant: string}} props */
-export function BlockedQueries({ tenant }) {
-  const [lifted, setLifted] = useState('');
-  const load = useLoad((signal) => call(pathOf(tenant), {}, { signal }), [tenant, lifted]);
-  const rows = inForce(load.data?.apiLimits ?? {});
+/** @param {string | undefined} only @param {AbortSignal} signal */
+async function loadEntries(only, signal) {
+  /** @type {{tenant: string, apiLimits: {blocked_queries?: string}}[]} */
+  const tenants = only ? [await call(pathOf(only), {}, { signal })]
+    : (await call('admin/tenants', { api_limit: 'blocked_queries', limit: MAX_ROWS }, { signal })).tenants;
+  return tenants.flatMap(({ tenant, apiLimits }) => inForce(apiLimits).map((entry) => ({ ...entry, tenant })));
+}
+
+/** @param {{only?: string}} props Without a tenant, it lists the blocks of all. */
+export function BlockedQueries({ only }) {
+  const [lifted, setLifted] = useState(/** @type {Entry & {tenant: string} | undefined} */ (undefined));
+  const rows = useLoad((signal) => loadEntries(only, signal), [only, lifted]).data ?? [];
   return rows.length > 0 ? h(Card, { title: 'Blocked' },
-    table({ label: 'Blocked queries', rows, rowKey: ({ pattern }) => pattern, columns: [
-      { title: 'Query', cell: ({ pattern, reason }) =>
-        [h('div', { class: 'query-text' }, h(Query, { query: pattern })), h('p', { class: 'muted small' }, reason)] },
+    table({ label: 'Blocked queries', rows, rowKey: ({ tenant, pattern }) => `${tenant} ${pattern}`, columns: [
+      { title: 'Query', cell: ({ tenant, pattern, reason }) => [
+        h('div', { class: 'query-text' }, h(Query, { query: pattern })),
+        h('p', { class: 'muted small' }, !only && `${tenant} · `, reason),
+      ] },
       { title: 'Until', wide: true, cell: ({ expires_at: time }) => time && h(When, { time: secondsOf(time) }) },
       { title: 'Action', untitled: true, numeric: true,
-        cell: ({ pattern }) => h(Button, { onClick: () => setLifted(pattern) }, 'Lift…') },
+        cell: (entry) => h(Button, { onClick: () => setLifted(entry) }, 'Lift…') },
     ] }),
-    lifted && h(Confirm, { title: 'Allow this query again', verb: 'Lift', harmless: true,
-      run: () => replace(tenant, lifted, []), onClose: () => setLifted('') }, h(Query, { query: lifted }))) : null;
+    lifted && h(Confirm, { title: `Allow this query of ${lifted.tenant} again`, verb: 'Lift', harmless: true,
+      run: () => replace(lifted.tenant, lifted.pattern, []), onClose: () => setLifted(undefined) },
+    h(Query, { query: lifted.pattern }))) : null;
 }

@@ -7,8 +7,8 @@
  */
 
 import { Fragment, h, useEffect, useState } from '../vendor/libs.js';
-import { ApiError, call, request, session, tenant, useLoad } from '../core/api.js';
-import { formatCount, formatDuration, formatNumber, formatValue } from '../core/format.js';
+import { ApiError, call, effectiveTenant, request, session, tenant, useLoad } from '../core/api.js';
+import { formatCount, formatDuration, formatNumber, formatRough, formatValue } from '../core/format.js';
 import { href, now, rangeParams, setParams } from '../core/state.js';
 import { toDuration } from '../core/time.js';
 import { Confirm, isOperator } from '../parts/actions.js';
@@ -137,7 +137,7 @@ function keyOf(query) {
 
 /** @param {Top} top @param {string} sort @param {boolean} withTenant @param {(job: Job) => void} onBlock */
 function finishedTable({ queries }, sort, withTenant, onBlock) {
-  const duration = (/** @type {number} */ seconds) => formatValue(seconds, 'seconds');
+  const duration = (/** @type {number} */ seconds) => formatRough(seconds, 'seconds');
   /** @type {(import('../parts/content.js').Column<Finished> & {sort: string})[]} */
   const figures = [
     { title: 'Total time', sort: 'total_time', cell: ({ totalSeconds }) => duration(totalSeconds) },
@@ -176,7 +176,7 @@ export function Screen() {
     call(`${prefix}/top_queries`, { all_nodes: 'true', sort, since, limit: PAGE_SIZE }, { signal }),
   [prefix, sort, since], { live: 'poll' });
   const [blocking, setBlocking] = useState(/** @type {Job | undefined} */ (undefined));
-  const owner = tenant.value || session.value?.defaultTenant;
+  const only = prefix === 'admin' ? undefined : effectiveTenant.value;
   const csv = () =>
     [[...CSV_FIELDS], ...(load.data?.queries ?? []).map((query) => CSV_FIELDS.map((field) => query[field]))];
   const controls = [
@@ -188,7 +188,7 @@ export function Screen() {
     isOperator() && h('div', null, h(Choice, { name: 'scope', label: 'Tenants', options: SCOPES })),
     h(RunningQueries, { prefix, onStop: load.reload }),
     blocking ? h(Block, { job: blocking, onClose: () => setBlocking(undefined) })
-      : isOperator() && owner && !owner.includes('|') && h(BlockedQueries, { tenant: owner }),
+      : isOperator() && only !== '' && !only?.includes('|') && h(BlockedQueries, { only }),
     h(Card, { title: 'Most expensive', remark, controls }, useSteadyList(load, keysOf, (top) => top.total === 0
       ? h(Empty, { title: 'No query has finished in this period' },
         h('p', null, h('a', { href: href('explore') }, 'Run one in Explore')))

@@ -21,7 +21,7 @@ import { rollupHour } from './trend.js';
  * @typedef {{version: number, state: 'finished', undone?: boolean, finished: string, filesDeletedBy: string}
  *   | {version: number, state: 'hidden', selectors: string[], start: string | null, end: string, requested: string,
  *   undone?: boolean, blocksLeft: number, bytesLeft: number, unreadableBlocks: string[]}} Delete
- * @typedef {{match: string, keep: string, keep_1h: string}} RetentionRule
+ * @typedef {{match: string | null, samples: string, rollups: string | null}} RetentionRow
  * @typedef {{match: string, start: string | null, end: string, series: number, examples: string[],
  *   wholeHours: boolean, widensEnd: boolean}} DryRun
  */
@@ -34,27 +34,20 @@ function when(time) {
 }
 
 function Retention() {
-  /** @type {import('../core/api.js').Load<{tenant: string, limits: Record<string, string>}>} */
+  /** @type {import('../core/api.js').Load<{tenant: string, retention: RetentionRow[]}>} */
   const load = useLoad((signal) => call('status/tenant', {}, { signal }), []);
   const kept = (/** @type {string} */ duration) => (parseDuration(duration) === 0 ? 'for ever' : duration);
-  const rollups = (/** @type {RetentionRule} */ { keep, keep_1h: hourly }) =>
-    kept(parseDuration(keep) === 0 || parseDuration(hourly) === 0 ? keep : hourly);
   const remark = 'the first row that matches a series decides';
-  return h(Card, { title: 'Retention', remark }, loaded(load, ({ tenant: name, limits }) => {
-    /** @type {RetentionRule[]} */
-    const rules = JSON.parse(limits.retention_rules || '[]');
-    const rows = [...rules, { match: '', keep: limits.retention, keep_1h: limits.retention_1h }];
-    return [
-      table({ label: 'Retention', rows, columns: [
-        { title: 'Series', cell: ({ match }) =>
-          (match ? h(Query, { query: match }) : rules.length > 0 ? 'All others' : 'All') },
-        { title: 'Samples are kept', numeric: true, cell: ({ keep }) => kept(keep) },
-        { title: 'Rollups are kept', numeric: true, cell: (rule) => (limits.rollups === 'true' ? rollups(rule) : '–') },
-      ] }),
-      h(Footnote, null, 'Samples may stay up to an eighth longer. The retention is one of ',
-        h('a', { href: href('config', { view: 'tenants', tenant: name }) }, 'the tenant’s limits'), '.'),
-    ];
-  }));
+  return h(Card, { title: 'Retention', remark }, loaded(load, ({ tenant: name, retention: rows }) => [
+    table({ label: 'Retention', rows, columns: [
+      { title: 'Series', cell: ({ match }) =>
+        (match ? h(Query, { query: match }) : rows.length > 1 ? 'All others' : 'All') },
+      { title: 'Samples are kept', numeric: true, cell: ({ samples }) => kept(samples) },
+      { title: 'Rollups are kept', numeric: true, cell: ({ rollups }) => (rollups ? kept(rollups) : '–') },
+    ] }),
+    h(Footnote, null, 'Samples may stay up to an eighth longer. The retention is one of ',
+      h('a', { href: href('config', { view: 'tenants', tenant: name }) }, 'the tenant’s limits'), '.'),
+  ]));
 }
 
 /** @param {string} text @returns {number | undefined} undefined for an open end */
@@ -106,7 +99,7 @@ function DeleteDialog({ onClose }) {
     h('div', { class: 'delete-range' },
       h(TextField, { label: `From (${zone.value})`, placeholder: 'the beginning', value: from, onInput: setFrom }),
       h(TextField, { label: 'To', placeholder: 'the newest sample', value: to, onInput: setTo })),
-    load.error && h(Failure, { error: load.error }),
+    load.error && h(Failure, { error: load.error, onRetry: load.reload }),
     dryRun && h(Consequence, { dryRun, owner }));
 }
 

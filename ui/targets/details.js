@@ -2,7 +2,7 @@
 
 import { h, useState } from '../vendor/libs.js';
 import { call, maySee, useLoad } from '../core/api.js';
-import { formatCount, formatValue } from '../core/format.js';
+import { formatCount, formatRough, formatValue } from '../core/format.js';
 import { formatLabels, formatMatcher, labelValue, matchersOf, quote } from '../core/promql.js';
 import { href } from '../core/state.js';
 import { LabelChips, loaded, Notice, Sign, When } from '../parts/content.js';
@@ -48,7 +48,7 @@ export function lastScrape(target) {
   return {
     time: h(When, { time: Date.parse(target.lastScrape) / 1000, seconds: true }),
     samples: target.lastSamples === null ? '–' : formatValue(target.lastSamples),
-    duration: formatValue(target.lastScrapeDuration, 'seconds'),
+    duration: formatRough(target.lastScrapeDuration, 'seconds'),
   };
 }
 

@@ -84,13 +84,13 @@ pageTest('a node shows its fsync time and its round trips, the longest in the ta
   await page.route('**/api/v1/cluster?*', async (route) => {
     const json = await (await route.fetch()).json();
     const [own, near, far] = json.data.nodes;
-    own.resources = { ...own.resources, fsyncSeconds: 0.025, roundTripSeconds: { [near.id]: 0.012, [far.id]: 0.35 } };
+    own.resources = { ...own.resources, fsyncSeconds: 1.9998, roundTripSeconds: { [near.id]: 0.012, [far.id]: 0.35 } };
     far.resources = null;
     await route.fulfill({ json });
   });
   await page.goto('cluster');
   const times = (await tableRows(page, 'Nodes')).map((cells) => cells.slice(-3, -1).join().replace(/\s/g, ' '));
-  assert.deepEqual([times[0], times[2]], ['25 ms,350 ms to n3', '–,–']);
+  assert.deepEqual([times[0], times[2]], ['2 s,350 ms to n3', '–,–']);
   await page.goto('cluster?node=n1');
   await page.getByText(/^350\sms to n3, 12\sms to n2$/).waitFor();
 });

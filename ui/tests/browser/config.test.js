@@ -58,7 +58,7 @@ pageTest('a limit is changed, refused and reset, and the others stay', async (pa
   await page.getByRole('table', { name: 'Tenants' }).getByText('of 500').waitFor();
   assert.deepEqual(await apiLimits(), { max_global_series_per_user: '500', request_rate: '70' });
   await page.getByRole('button', { name: 'Change max_global_series_per_user: 500' }).waitFor();
-  await page.getByText(/overrides:.*max_global_series_per_user: 25/s).waitFor();
+  await page.getByText(/overrides:.*max_global_series_per_user: 500/s).waitFor();
   await page.getByText('A value from the API wins over the file.').waitFor();
   await page.getByRole('button', { name: 'Change max_global_series_per_user: 500' }).click();
   await page.getByText('return to the configured value, 25.').waitFor();

@@ -73,3 +73,16 @@ pageTest('a query is blocked with a reason, and allowed again', async (page) => 
   await page.getByRole('dialog').waitFor({ state: 'detached' });
   await node.get('query?query=costly', 'blocking');
 });
+
+pageTest('under All tenants, a block names its tenant and is listed', async (page) => {
+  await node.get('query?query=wasteful', 'neighbour');
+  await page.goto('queries?scope=all');
+  await page.getByRole('row', { name: 'wasteful' }).getByRole('button', { name: 'Block…' }).click();
+  await page.getByRole('dialog', { name: 'Block this query of neighbour' }).getByLabel('Reason').fill('too slow');
+  await page.getByRole('button', { name: 'Block', exact: true }).click();
+  await page.getByRole('row', { name: 'neighbour · too slow' }).getByRole('button', { name: 'Lift…' }).click();
+  await assert.rejects(node.get('query?query=wasteful', 'neighbour'), /400/);
+  await page.getByRole('button', { name: 'Lift', exact: true }).click();
+  await page.getByRole('dialog').waitFor({ state: 'detached' });
+  await node.get('query?query=wasteful', 'neighbour');
+});

@@ -19,6 +19,7 @@ const config = {
   limits: {
     out_of_order_time_window: '30d', retention: '400d', retention_rules: [{ match: '{env="dev"}', keep: '30d' }],
   },
+  overrides: { hourly: { retention_1h: '5y' } },
 };
 const { node, pageTest } = suite(async (node) => {
   for (const [day, count] of HISTORY.entries()) {
@@ -129,6 +130,18 @@ pageTest('blocks are on a time axis, and name their files', async (page) => {
   await page.getByRole('region', { name: 'Details of Block' }).getByText(/series.*\.parquet/).waitFor();
   await checkScreen(page, 'blocks');
 });
+
+pageTest('a retention rule without keep_1h keeps rollups as long as its tenant does', async (page) => {
+  await page.goto('storage?view=retention&t=hourly');
+  assert.deepEqual(await tableRows(page, 'Retention'), [['{env="dev"}', '30d', '5y'], ['All others', '400d', '5y']]);
+});
+
+pageTest('a dry run that has failed is tried again', async (page) => {
+  await page.route('**/delete_series', (route) => route.abort(), { times: 1 });
+  await page.goto('storage?view=retention&delete=up');
+  await page.getByRole('dialog').getByRole('button', { name: 'Try again' }).click();
+  await page.getByText('This deletes the samples of').waitFor();
+}, { allow: [/net::ERR_/] });
 
 pageTest('a delete says what it removes, and waits for the name of the tenant', async (page) => {
   const remaining = async () => (await node.get('series?match[]=up', 'trial')).length;

@@ -50,6 +50,7 @@ pub(super) async fn own(State(app): State<App>, Tenant(tenant): Tenant, team: Te
     }
     let mut survey = TenantSurvey::take(&app, Some(&tenant)).await;
     let mut description = describe(&app, &tenant, &survey.tenants.remove(&tenant).unwrap_or_default());
+    description["retention"] = app.config.limits_of(&tenant).describe_retention();
     description["complete"] = survey.is_complete.into();
     success(&description)
 }
@@ -57,14 +58,17 @@ pub(super) async fn own(State(app): State<App>, Tenant(tenant): Tenant, team: Te
 /// `GET /api/v1/admin/tenants`.
 pub(in crate::http) async fn list(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let order = params.choices("sort", &SORT_ORDERS)?.first().copied().unwrap_or(Order::Utilisation);
-    let (page, search) = (Page::of(&params, &["search", "sort"])?, TextSearch::of(&params));
+    let (page, search) = (Page::of(&params, &["search", "sort", "api_limit"])?, TextSearch::of(&params));
     let survey = TenantSurvey::take(&app, None).await;
     let sort_key = |tenant: &TenantId, used: &TenantUse| match order {
         Order::Utilisation => utilisation(&usage(&app.config.limits_of(tenant), used)),
         Order::Series => used.active_series as f64,
         Order::Name => 0.0,
     };
-    let matches = survey.tenants.iter().filter(|(tenant, _)| search.matches([tenant.as_str()]));
+    let has_limit = |tenant: &TenantId| {
+        params.get("api_limit").is_none_or(|name| app.config.limit_layers(tenant).api.contains_key(name))
+    };
+    let matches = survey.tenants.iter().filter(|(tenant, _)| search.matches([tenant.as_str()]) && has_limit(tenant));
     let mut tenants: Vec<_> = matches.map(|(tenant, used)| (sort_key(tenant, used), tenant, used)).collect();
     // The sort is stable, so equal tenants stay in the order of their names.
     tenants.cold_sort_by(|(a, ..), (b, ..)| b.total_cmp(a));
