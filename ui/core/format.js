@@ -1,8 +1,8 @@
 /**
  * Numbers and tables as text.
  *
- * *Invariants:* pure; a number shows three significant digits, and more if it would pass for a round one; NaN,
- * infinities and a missing sample look different.
+ * *Invariants:* pure; a number shows three significant digits, and more if it would pass for a round one, except in
+ * `formatDuration` and `formatRough`; NaN, infinities and a missing sample look different.
  * *Not here:* moments and time zones (time.js).
  */
 
@@ -73,9 +73,17 @@ export function formatBytes(bytes) {
   return scaled(bytes, 1024, ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB', 'EiB']);
 }
 
-/** `38 ms`, `2.59 s`, `1 h 21 min`, `4 d 2 h`. @param {number} seconds @returns {string} */
+/**
+ * `38 ms`, `2.59 s`, `1 h 21 min`, `4 d 2 h`. Nobody compares such a time with a threshold, so 1.9998 s is `2 s`.
+ * @param {number} seconds
+ */
 export function formatDuration(seconds) {
-  if (seconds < 0) return `-${formatDuration(-seconds)}`;
+  return durationText(Math.abs(seconds) < 60 ? Number(seconds.toPrecision(3)) : seconds);
+}
+
+/** @param {number} seconds @returns {string} */
+function durationText(seconds) {
+  if (seconds < 0) return `-${durationText(-seconds)}`;
   if (seconds === 0) return `0${SPACE}s`;
   if (seconds < 0.9995) return scaled(seconds * 1e9, 1000, ['ns', 'µs', 'ms']);
   if (seconds < 59.95) return `${threeDigits(seconds)}${SPACE}s`;
@@ -90,7 +98,7 @@ export function formatDuration(seconds) {
 
 /** A duration that passes for `1 h` or `2 min` only if it is that. @param {number} seconds */
 function measuredDuration(seconds) {
-  const text = formatDuration(seconds);
+  const text = durationText(seconds);
   const name = /^-?\d+\u202f(min|h|d)$/.exec(text)?.[1];
   if (!name) return text;
   return `${threeDigits(seconds / (name === 'min' ? 60 : name === 'h' ? 3600 : 86_400))}${SPACE}${name}`;

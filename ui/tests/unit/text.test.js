@@ -51,7 +51,12 @@ test('a missing label is empty, whatever its name', () => {
 
 test('durations carry over into the next unit', () => {
   assertTexts([0.038, 0.9999, 2.59, 59.99, 200, 3599.9, 4860, 86_399, 352_800, -90].map(formatDuration),
-    '38 ms|0.9999 s|2.59 s|1 min|3 min 20 s|1 h|1 h 21 min|1 d|4 d 2 h|-1 min 30 s');
+    '38 ms|1 s|2.59 s|1 min|3 min 20 s|1 h|1 h 21 min|1 d|4 d 2 h|-1 min 30 s');
+});
+
+test('a time that something took has three digits, while a sample keeps more', () => {
+  assertTexts([1.9998, 0.020_004, -30.01].map(formatDuration), '2 s|20 ms|-30 s');
+  assertTexts([formatValue(1.9998, 'seconds')], '1.9998 s');
 });
 
 test('foreign text stays text in CSV and in a shell', () => {
