@@ -145,9 +145,12 @@ export function currentRange(defaultFrom = DEFAULT_FROM) {
   return parseRange(param('from', defaultFrom), param('to', 'now'), now(), zone.value);
 }
 
-/** A range as parameters. @param {import('./time.js').Range} range */
+/**
+ * A range as parameters. They keep the milliseconds, since a rounded range may have another step and other samples.
+ * @param {import('./time.js').Range} range
+ */
 export function rangeParams({ from, to }) {
-  return { from: toRfc3339(Math.max(0, Math.floor(from))), to: toRfc3339(Math.ceil(to)) };
+  return { from: toRfc3339(Math.max(0, from)), to: toRfc3339(to) };
 }
 
 /**

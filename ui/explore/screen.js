@@ -27,8 +27,8 @@ const VIEWS = [
   ['table', 'Table'], ['graph', 'Graph'], ['stacked', 'Stacked'], ['heatmap', 'Heatmap'], ['explain', 'Explain'],
 ];
 const offeredViews = () => VIEWS.filter(([name]) => name !== 'explain' || maySee('tenant'));
-/** The width of the navigation, the legend and the axis beside a graph on a desktop. */
-const BESIDE_GRAPH_PX = 630;
+/** The automatic step ignores the window's width, so that a link shows the same points on every screen. */
+const MAX_POINTS = 500;
 /** Run turns into Stop only after this time, so that a second click on Run does not stop a quick query. */
 const STOP_AFTER_MS = 400;
 
@@ -50,9 +50,7 @@ function currentJob() {
   if (typeof range === 'string') return range;
   const view = currentView();
   const kind = /** @type {Job['kind']} */ (view === 'stacked' ? 'graph' : view);
-  // More than a point per two pixels costs time and shows nothing.
-  const points = Math.min(1000, Math.max(180, (innerWidth - BESIDE_GRAPH_PX) / 2));
-  const step = param('step') ? parseDuration(param('step')) : roundStep(range.to - range.from, points);
+  const step = param('step') ? parseDuration(param('step')) : roundStep(range.to - range.from, MAX_POINTS);
   if (!step) return `“${param('step')}” is not a step. Write a duration such as 30s or 5m.`;
   const compare = view === 'graph' ? parseDuration(param('cmp')) ?? 0 : 0;
   return { kind, range, step, compare, partial: Boolean(param('partial')) };
@@ -175,6 +173,6 @@ export function Screen() {
     })),
     typeof job === 'string' && h(Notice, { level: 'critical' }, job),
     queries.some((query) => query.trim())
-      ? validJob && h(Results, { states, letters: LETTERS, job: validJob })
+      ? validJob && h(Results, { states, queries, letters: LETTERS, job: validJob })
       : h(Suggestions, null));
 }

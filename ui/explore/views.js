@@ -213,11 +213,11 @@ function Completeness({ results, failures, running }) {
 }
 
 /**
- * Whether the results are complete, and what they cost.
- * @param {{results: Lettered[], failures: number, running: boolean}} props
+ * Whether the results are complete, and what they cost. `queries` has each row's query as it ran.
+ * @param {{results: Lettered[], queries: string[], failures: number, running: boolean}} props
  */
 function Facts(props) {
-  const { results } = props;
+  const { results, queries } = props;
   const limits = useLoad(async (signal) =>
     tenants.value.length === 1 && maySee('tenant') && (await request('user_limits', {}, { signal })).json(), []);
   const budget = limits.data?.max_fetched_chunk_bytes_per_query;
@@ -229,7 +229,7 @@ function Facts(props) {
   const peak = Math.max(0, ...results.map(({ stats }) => stats?.storage.peakBytes ?? 0));
   const cached = sum(({ stats }) => stats?.storage.cachedSteps);
   const link = () => new URL(hrefWith({
-    ...rangeParams(results[0].job.range), t: effectiveTenant.value, tz: zone.value,
+    ...rangeParams(results[0].job.range), q: queries, t: effectiveTenant.value, tz: zone.value,
   }), location.href).href;
   return h('div', { class: 'facts' }, h('span', { role: 'status' }, h(Completeness, props)), results.length > 0 && [
     h('span', null, bold(formatNumber(sum((one) => one.seriesCount))), ' series, ',
@@ -246,18 +246,21 @@ function Facts(props) {
 
 /**
  * The results of the rows, in the chosen view.
- * @param {{states: (import('./row.js').RowState | undefined)[], letters: string[], job: import('./run.js').Job}} props
+ * @param {{states: (import('./row.js').RowState | undefined)[], queries: string[], letters: string[],
+ *   job: import('./run.js').Job}} props
  */
-export function Results({ states, letters, job }) {
+export function Results({ states, queries, letters, job }) {
   // The graphs are drawn again only if a result changes, not when a row starts to run.
   const results = useMemo(
     () => states.flatMap((state, index) => (state?.result ? [{ ...state.result, letter: letters[index] }] : [])),
     letters.map((_, index) => states[index]?.result));
   const failures = states.filter((state) => state?.failed).length;
   const running = states.some((state) => state?.loading);
+  // A row keeps its last result while the next query runs.
+  const shown = queries.map((query, index) => states[index]?.result?.query ?? query);
   const List = job.kind === 'table' ? ResultTable : Explanation;
   return h(Fragment, null,
-    (results.length > 0 || failures > 0 || running) && h(Facts, { results, failures, running }),
+    (results.length > 0 || failures > 0 || running) && h(Facts, { results, queries: shown, failures, running }),
     running && results.length === 0 && h('div', { class: 'skeleton' }),
     job.kind === 'table' || job.kind === 'explain'
       ? results.filter((result) => result.job.kind === job.kind)

@@ -52,9 +52,12 @@ export function LookbackNotice({ from }) {
   return note && h(Notice, { level: 'warning' }, note);
 }
 
-/** Shows a range, as a new entry of the browser's history. @param {Range} range */
-export function setRange(range) {
-  setParams(rangeParams(range), { push: true });
+/** Shows a range in whole seconds, as a new entry of the browser's history. @param {Range} range */
+export function setRange({ from, to }) {
+  // The step follows from the length, so an hour must stay 3,600 s.
+  const length = Math.max(1, Math.round(to - from));
+  const end = Math.ceil(to);
+  setParams(rangeParams({ from: end - length, to: end }), { push: true });
 }
 
 /** Doubles a range around its middle, without reaching further into the future. @param {Range} range */

@@ -111,6 +111,27 @@ export async function settled(page) {
   await page.evaluate(() => new Promise((resolve) => requestAnimationFrame(() => requestAnimationFrame(resolve))));
 }
 
+/** Types key by key, and then hesitates, as a person does. @param {Page} page @param {string} text */
+export async function typeSlowly(page, text) {
+  await page.keyboard.type(text, { delay: 120 });
+  // A list has time to open and to take keys. The outcome must be the same after any pause.
+  await page.waitForTimeout(600);
+}
+
+/** Pastes through the clipboard into the field that has the focus. @param {Page} page @param {string} text */
+export async function paste(page, text) {
+  await page.context().grantPermissions(['clipboard-read', 'clipboard-write']);
+  await page.evaluate((copied) => navigator.clipboard.writeText(copied), text);
+  await page.keyboard.press('Control+v');
+}
+
+/** Clicks "Copy link", and returns the link. @param {Page} page */
+export async function copyLink(page) {
+  await page.context().grantPermissions(['clipboard-read', 'clipboard-write']);
+  await page.getByRole('button', { name: 'Copy link' }).click();
+  return page.evaluate(() => navigator.clipboard.readText());
+}
+
 /**
  * Checks what the page shows now on a desktop and a phone, light and dark: no finding of axe, no sideways scrolling.
  * @param {Page} page @param {string} name for messages and screenshots
