@@ -1,5 +1,5 @@
 /**
- * PromQL as text: quoting, matchers, selectors, tokens, and the place and remedy of a syntax error.
+ * PromQL as text: quoting, matchers, selectors, tokens, and the place of a syntax error.
  *
  * *Invariants:* pure; any name or value, once quoted here, is exactly one token of a query.
  * *Not here:* parsing of whole queries, which the node and the editor's grammar do.
@@ -9,7 +9,7 @@
 /** @typedef {{name: string, op: string, value: string}} Matcher */
 /** @typedef {'string' | 'number' | 'keyword' | 'function' | 'label' | 'metric' | 'comment' | 'other'} TokenKind */
 /** @typedef {{kind: TokenKind, text: string, from: number}} Token */
-/** @typedef {{message: string, fixed?: string}} Problem `fixed` is the query with the remedy applied */
+/** @typedef {{message: string, offset: number}} Problem */
 
 const GROUPINGS = new Set(['by', 'without', 'on', 'ignoring', 'group_left', 'group_right']);
 const KEYWORDS = new Set([
@@ -143,47 +143,42 @@ export function tokenize(query) {
   });
 }
 
-/** @param {number} line @param {number | string} column */
-function place(line, column) {
-  return line > 1 ? `Line ${line}, column ${column}` : `Column ${column}`;
-}
-
 /** `Column 5` or `Line 2, column 5`. @param {string} query @param {number} offset */
 export function placeAt(query, offset) {
   const lines = query.slice(0, offset).split('\n');
-  return place(lines.length, [...lines[lines.length - 1]].length + 1);
+  const column = [...lines[lines.length - 1]].length + 1;
+  return lines.length > 1 ? `Line ${lines.length}, column ${column}` : `Column ${column}`;
 }
 
-/** The first bracket that is not closed in time. @param {string} query @returns {Problem | undefined} */
-export function missingBracket(query) {
+/** The offset of the node's `2:5`, whose column counts bytes. @param {string} query @param {string} position */
+export function offsetOf(query, position) {
+  const [line, column] = position.split(':').map(Number);
+  const lines = query.split('\n');
+  const bytes = new TextEncoder().encode(lines[line - 1]).subarray(0, column - 1);
+  return [...lines.slice(0, line - 1), new TextDecoder().decode(bytes)].join('\n').length;
+}
+
+/** The closing brackets that the tokens lack, innermost first. @param {Token[]} tokens */
+export function missingClosers(tokens) {
+  // After a lone quotation mark, brackets may be part of a string.
+  if (tokens.some(({ text }) => /^["'`]$/.test(text))) return '';
   /** @type {string[]} */
   const expected = [];
-  const tokens = tokenize(query).filter(({ kind, text }) => kind !== 'comment' && text.trim());
-  const missing = (/** @type {string} */ closers, /** @type {number} */ at, /** @type {string} */ where) => ({
-    message: `${placeAt(query, at)}: ${closers} is missing ${where}`,
-    fixed: query.slice(0, at) + closers + query.slice(at),
-  });
-  for (const { kind, text, from } of tokens) {
-    if (kind !== 'other') continue;
-    // After a lone quotation mark, brackets may be part of a string.
-    if (/["'`]/.test(text)) return undefined;
-    const closer = expected.at(-1);
-    if (text === closer) expected.pop();
-    else if (closer && (')]}'.includes(text) || (closer === '}' && text in CLOSERS))) {
-      return text in CLOSERS || expected.includes(text) ? missing(closer, from, `before ${text}`) : undefined;
-    } else if (text in CLOSERS) expected.push(CLOSERS[text]);
+  for (const { text } of tokens) {
+    if (Object.hasOwn(CLOSERS, text)) expected.unshift(CLOSERS[text]);
+    else if (expected.includes(text)) expected.splice(expected.indexOf(text), 1);
   }
-  const last = tokens.at(-1);
-  return last && expected.length > 0
-    ? missing(expected.reverse().join(''), last.from + last.text.length, 'at the end')
-    : undefined;
+  return expected.join('');
 }
 
 /**
- * The node's syntax error in plain words; undefined for other errors.
+ * The node's syntax error with its place in characters; undefined for other errors.
  * @param {string} query @param {string} error @returns {Problem | undefined}
  */
 export function syntaxProblem(query, error) {
-  const match = /(\d+):(\d+): parse error: (.*)/s.exec(error);
-  return match ? missingBracket(query) ?? { message: `${place(Number(match[1]), match[2])}: ${match[3]}` } : undefined;
+  const [, position, reason] = /(\d+:\d+): parse error: (.*)/s.exec(error) ?? [];
+  if (!position) return undefined;
+  const offset = offsetOf(query, position);
+  const closers = missingClosers(tokenize(query));
+  return { message: `${placeAt(query, offset)}: ${reason}${closers && `; ${closers} is missing`}`, offset };
 }

@@ -1,14 +1,15 @@
 /**
  * One query of Explore: its field, its menu, and the errors and notes below it. The row also runs the query.
  *
- * *Invariants:* the node has the last word: the grammar's objection is not shown for a text that the node has run.
+ * *Invariants:* the node has the last word: the grammar's objection is not shown for a text that the node has run,
+ * and a remedy is offered only once the node has parsed its outcome.
  * *Not here:* results (panels.js, views.js).
  */
 
 import { h, useLayoutEffect, useState } from '../vendor/libs.js';
 import { ApiError, call, mayEditRules, maySee, tenant, tenants, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber, shellQuote } from '../core/format.js';
-import { missingBracket, placeAt, syntaxProblem } from '../core/promql.js';
+import { offsetOf, placeAt, syntaxProblem } from '../core/promql.js';
 import { currentRange, href, hrefWith, orReload, param, preference } from '../core/state.js';
 import { toDuration, toRfc3339 } from '../core/time.js';
 import { QueryField } from '../editor/field.js';
@@ -16,6 +17,7 @@ import { errorText, formatAge, Sign } from '../parts/content.js';
 import { Button, copyText, Menu } from '../parts/controls.js';
 
 /** @typedef {import('./run.js').Result} Result */
+/** @typedef {import('../core/promql.js').Problem} Problem */
 /** @typedef {{result?: Result, loading: boolean, failed: boolean, stop: () => void}} RowState */
 
 /**
@@ -88,24 +90,34 @@ function Origin({ result }) {
 
 /** @param {{result: Result}} props */
 function Notes({ result }) {
+  const withPlace = (/** @type {string} */ note) => note.replace(/(?<=\()\d+:\d+(?=\)$)/,
+    (position) => placeAt(result.query, offsetOf(result.query, position)).toLowerCase());
   return [
     result.truncated && h(Remark, { level: 'warning' },
       `Only the first ${formatNumber(result.maxSeries)} series are shown. Add matchers, aggregate, or use topk.`),
-    result.warnings.map((warning) => h(Remark, { level: 'warning' }, warning)),
-    result.infos.map((info) => h(Remark, { level: 'info' }, info)),
+    result.warnings.map((warning) => h(Remark, { level: 'warning' }, withPlace(warning))),
+    result.infos.map((info) => h(Remark, { level: 'info' }, withPlace(info))),
     result.seriesCount === 0 && h(Absence, { result }),
     result.job.kind === 'table' && tenants.value.length === 1 && h(Origin, { result }),
   ];
 }
 
-/** @param {{problem: import('../core/promql.js').Problem, onReplace: (text: string) => void}} props */
-function SyntaxRemark({ problem: { message, fixed }, onReplace }) {
-  return h(Remark, { level: 'critical' }, message, ' ',
-    fixed && h(Button, { kind: 'link', onClick: () => onReplace(fixed) }, 'Insert it'));
+/** @param {{text: string, message: string, onReplace: (text: string) => void}} props */
+function SyntaxRemark({ text, message, onReplace }) {
+  const { data: remedy, loading } = useLoad(async (signal) => (await loadRunner()).findRemedy(text, signal), [text]);
+  if (loading || !remedy) return h(Remark, { level: 'critical' }, message);
+  return h(Remark, { level: 'critical' }, remedy.message, ' ',
+    h(Button, { kind: 'link', onClick: () => onReplace(remedy.fixed) }, remedy.action));
 }
 
 /** @param {{error: Error, keptSince?: number}} props */
 function ErrorRemark({ error, keptSince }) {
+  const type = /invalid expression type "(.+)" for range query/.exec(error.message)?.[1];
+  if (type) {
+    return h(Remark, { level: 'critical' }, `Only the table can show a ${type}. `,
+      type === 'range vector' && 'For a graph, remove the range, or apply a function such as rate. ',
+      h('a', { href: hrefWith({ view: 'table' }) }, 'Show the table'));
+  }
   const isUnavailable = error instanceof ApiError && error.status === 503 && !param('partial');
   return h(Remark, { level: 'critical' }, errorText(error, Boolean(keptSince)),
     keptSince && ` The result below is ${formatAge(keptSince)} old.`, ' ',
@@ -159,14 +171,12 @@ function useResult({ query, job, runs, hidden, onState }) {
 export function Row(props) {
   const { letter, text, query, hidden, onInput, onRun, onReplace, onHide } = props;
   const { result, loading, error: runError, loadedAt } = useResult(props);
-  const [objection, setObjection] = useState(/** @type {{message: string, offset: number} | undefined} */ (undefined));
+  const [objection, setObjection] = useState(/** @type {Problem | undefined} */ (undefined));
   const [menuError, setMenuError] = useState(/** @type {{text: string, error: Error} | undefined} */ (undefined));
   const isEdited = text !== query;
   const error = menuError?.text === text ? menuError.error : isEdited ? undefined : runError;
-  let problem = error && syntaxProblem(text, error.message);
-  if (isEdited && objection && !error) {
-    problem = missingBracket(text) ?? { message: `${placeAt(text, objection.offset)}: ${objection.message}` };
-  }
+  let problem = error && syntaxProblem(text, error.message)?.message;
+  if (isEdited && objection && !error) problem = `${placeAt(text, objection.offset)}: ${objection.message}`;
   let status = loading ? 'running' : text.trim() && 'not run';
   if (result && !loading && !isEdited && !error) {
     const time = formatDuration(result.stats?.timings.execTotalTime ?? 0);
@@ -191,7 +201,7 @@ export function Row(props) {
       }),
       h(RowMenu, { ...props, onError: (cause) => setMenuError({ text, error: cause }) })),
     problem
-      ? h(SyntaxRemark, { problem, onReplace })
+      ? h(SyntaxRemark, { text, message: problem, onReplace })
       : error && h(ErrorRemark, { error, keptSince: result && loadedAt }),
     result?.query === query && h(Notes, { result }));
 }

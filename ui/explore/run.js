@@ -12,10 +12,11 @@ import { formatDuration, parseValue } from '../core/format.js';
 import {
   boundsUnit, earliestRead, histogramQuery, selectors, splitBy, sumByLayout, titleOf, unitOf,
 } from '../core/meaning.js';
-import { formatMatcher, selector } from '../core/promql.js';
+import { formatMatcher, selector, syntaxProblem } from '../core/promql.js';
 import { now } from '../core/state.js';
 import { queryRange } from '../graph/data.js';
 import { lookbackNote } from '../parts/range.js';
+import { guessRemedies } from './remedies.js';
 
 /** @typedef {import('../core/time.js').Range} Range */
 /** @typedef {import('../graph/data.js').Matrix} Matrix */
@@ -154,6 +155,20 @@ export async function runQuery(query, job, signal) {
     selectors: used,
     splittable: selectors(tree, 'scalar'),
   };
+}
+
+/** The first remedy after which the node can parse a query. @param {string} text @param {AbortSignal} signal */
+export async function findRemedy(text, signal) {
+  // A half-typed query mostly has no remedy, and then needs no call.
+  if (guessRemedies(text, text.length).length === 0) return undefined;
+  const errorOf = (/** @type {string} */ query) =>
+    call('parse_query', { query }, { method: 'POST', signal }).then(() => '', (error) => String(error));
+  // The editor's grammar may object at another place than the node.
+  const problem = syntaxProblem(text, await errorOf(text));
+  for (const guess of problem ? guessRemedies(text, problem.offset) : []) {
+    if (!await errorOf(guess.fixed)) return guess;
+  }
+  return undefined;
 }
 
 /** Says why a query has no result. @param {Result} result @param {AbortSignal} signal */

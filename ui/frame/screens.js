@@ -39,7 +39,7 @@ export const SCREENS = [
     name: 'explore', title: 'Explore', section: 'Ask', icon: 'explore', key: 'e', tab: true, federated: true,
     files: ['explore/screen.js', 'explore/explore.css', 'explore/row.js', 'editor/field.js', 'parts/range.js'],
     later: [
-      'explore/run.js', ...RANGE_QUERIES, 'explore/views.js', 'explore/panels.js', ...GRAPHS,
+      'explore/run.js', 'explore/remedies.js', ...RANGE_QUERIES, 'explore/views.js', 'explore/panels.js', ...GRAPHS,
       'editor/codemirror.js', 'editor/assist.js', 'vendor/editor.js',
     ],
   },

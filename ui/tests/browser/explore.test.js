@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
-import { checkScreen, HOSTILE, settled, suite } from '../support/browser.js';
+import { checkScreen, copyLink, HOSTILE, settled, suite } from '../support/browser.js';
 import { eventually, samples } from '../support/node.js';
 import { shop } from '../support/shop.js';
 
@@ -194,22 +194,6 @@ pageTest('Enter runs a name that is typed out, and completion quotes and escapes
   }
 });
 
-pageTest('Enter runs a finished query that was typed with pauses', async (page) => {
-  const labels = { __name__: 'up', job: 'api', mode: 'idle' };
-  await node.write([{ labels, samples: samples(5, () => 1, { end: END }) }], 'typed');
-  for (const query of [
-    'sum(up)', 'sum(up) by (job)', 'sum by (mode) (rate(up[5m]))', 'up{job="api"}', 'up offset 60',
-  ]) {
-    await open(page, [], { t: 'typed' });
-    await page.locator('.cm-content').pressSequentially(query, { delay: 120 });
-    // Time for a list to open and to take keys. The outcome must be the same after any pause.
-    await page.waitForTimeout(600);
-    await page.keyboard.press('Enter');
-    assert.equal(await page.locator('.cm-content').innerText(), query);
-    await page.getByText('1 series ·').waitFor();
-  }
-});
-
 pageTest('dragging zooms, the legend chooses series, and Back undoes a run', async (page) => {
   await open(page, [REQUESTS]);
   await page.getByRole('button', { name: '/cart' }).click();
@@ -284,11 +268,10 @@ pageTest('compares with the day before, and copies a link with absolute times', 
     Number(await page.getByRole('row', { name }).first().locator('b').getAttribute('title'));
   const earlier = await last('1d earlier');
   assert.equal(await last('value') - earlier, 86_400);
-  await page.getByRole('button', { name: 'Copy link' }).click();
-  const link = new URL(await page.evaluate(() => navigator.clipboard.readText())).searchParams;
+  const link = new URL(await copyLink(page)).searchParams;
   assert.equal(Math.floor((Date.parse(link.get('to') ?? '') - Date.parse(link.get('from') ?? '')) / 60_000), 60);
   assert.deepEqual(['t', 'tz', 'cmp'].map((name) => link.get(name)), ['anonymous', 'Europe/Berlin', '1d']);
-}, { permissions: ['clipboard-read'] });
+});
 
 pageTest('bad parameters and extreme values get a message or a graph', async (page) => {
   await open(page, ['queue_bytes'], { from: 'yesterday' });

@@ -3,7 +3,8 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { alertFilter, histogramQuery, splitBy, titleOf, unitOf } from '../../core/meaning.js';
-import { missingBracket, syntaxProblem } from '../../core/promql.js';
+import { syntaxProblem } from '../../core/promql.js';
+import { guessRemedies } from '../../explore/remedies.js';
 import { extent, spans, stack, toHeatmap, toSeries, valueAxis } from '../../graph/matrix.js';
 
 /** @typedef {import('../../core/meaning.js').Expression} Expression */
@@ -55,13 +56,25 @@ test('a title names the operations', () => {
   assert.deepEqual(trees.map(titleOf), ['count of a', 'topk 5 of (a per second / b)', 'time() - max_over_time of a']);
 });
 
-test('a missing bracket is found and inserted', () => {
-  assert.deepEqual(missingBracket('rate(a{b="("[5m])'),
-    { message: 'Column 13: } is missing before [', fixed: 'rate(a{b="("}[5m])' });
-  assert.equal(missingBracket('sum(\nrate(a[5m] # x')?.fixed, 'sum(\nrate(a[5m])) # x');
-  for (const query of ['sum(a)', 'a)', 'a{b="c(', 'sum(a]']) assert.equal(missingBracket(query), undefined, query);
-  assert.deepEqual(syntaxProblem('a\nb', 'invalid parameter "query": 2:1: parse error: unexpected identifier'),
-    { message: 'Line 2, column 1: unexpected identifier' });
+test('a missing bracket is tried where the error is, and at the end', () => {
+  assert.deepEqual(guessRemedies('rate(a{b="("[5m])', 12).map(({ message, fixed }) => [message, fixed]), [
+    ['Column 13: } is missing before [', 'rate(a{b="("}[5m])'],
+    ['Column 18: } is missing at the end', 'rate(a{b="("[5m])}'],
+  ]);
+  for (const query of ['sum(a)', 'a)', 'a{b="c(', 'constructor']) assert.deepEqual(guessRemedies(query, 2), [], query);
+});
+
+test('a remedy leaves the quotes and spaces within a value alone', () => {
+  const fixed = (/** @type {string} */ query) => guessRemedies(query, 0).map((remedy) => remedy.fixed);
+  assert.deepEqual(fixed('a{b="it’s", c="d”}'), ['a{b="it’s", c="d"}']);
+  assert.deepEqual(fixed('\u00a0a{b="\u00a0"}'), [' a{b="\u00a0"}']);
+});
+
+test('a syntax error has its column in characters, and guesses no place for a bracket', () => {
+  assert.deepEqual(syntaxProblem('# é\na{b="日😀"} c', 'invalid parameter "query": 2:16: parse error: unexpected c'),
+    { message: 'Line 2, column 11: unexpected c', offset: 15 });
+  assert.equal(syntaxProblem('sum(rate(x[5m]) by (mode)', '1:17: parse error: unexpected <by>')?.message,
+    'Column 17: unexpected <by>; ) is missing');
   assert.equal(syntaxProblem('sum(', 'the query timed out'), undefined);
 });
 
