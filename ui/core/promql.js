@@ -22,6 +22,8 @@ const STRING = /"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|`[^`]*`/.source;
 const TOKEN = new RegExp(`(${STRING})|(#.*)|(\\.?\\d[\\w.]*)|([a-zA-Z_][\\w:]*)|\\s+|[^]`, 'g');
 const MATCHER = new RegExp(
   `\\s*(${STRING}|[^\\s=!~,"'{}]+)\\s*(=~|!~|!=|=)\\s*(${STRING}|[^,"'\`={}]*)\\s*(?:,|$)`, 'y');
+/** The start of a selector that names its metric: `up{` or `{"a.b",`. */
+const METRIC = new RegExp(`^\\s*(?:([\\w:.]+)\\s*\\{|\\{\\s*(${STRING})\\s*(?:,|(?=\\})))`);
 
 /** A string literal. JSON's escapes are a subset of PromQL's. @param {string} text */
 export function quote(text) {
@@ -93,6 +95,13 @@ export function parseMatchers(text) {
     matchers.push({ name: unquote(match[1]), op: match[2], value: unquote(match[3].trim()) });
   }
   return matchers;
+}
+
+/** Like `parseMatchers`, but a metric's name may come first. @param {string} text */
+export function parseSelector(text) {
+  const named = METRIC.exec(text);
+  const matchers = parseMatchers(named ? `{${text.slice(named[0].length)}` : text);
+  return matchers && { metric: named ? unquote(named[1] ?? named[2]) : '', matchers };
 }
 
 /**

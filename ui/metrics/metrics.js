@@ -1,7 +1,8 @@
 /**
  * The Metrics screen: a search of the tenant's metrics, with their series, cost and use.
  *
- * *Invariants:* the node searches, filters, sorts and pages; the list does not wait for the costs.
+ * *Invariants:* the node filters, sorts and pages; a metric matches if its name or help has each word of the search;
+ * the list does not wait for the costs.
  * *Not here:* an opened metric (details.js).
  */
 
@@ -14,7 +15,7 @@ import { secondsOf } from '../core/time.js';
 import { Empty, Failure, loaded, RemoteWrite, RowLink, table, warningNotice, When } from '../parts/content.js';
 import { classes, MatcherField, Menu } from '../parts/controls.js';
 import { Footnote, formatCost } from '../parts/figures.js';
-import { choice, offset, PAGE_SIZE, Pages, seriesMatchers } from '../parts/params.js';
+import { ANY_SERIES, choice, offset, PAGE_SIZE, Pages, seriesMatchers } from '../parts/params.js';
 import { LookbackNotice, RangePicker, refreshes, RefreshMenu } from '../parts/range.js';
 import { ago, MetricDetails, statsParams } from './details.js';
 
@@ -25,16 +26,43 @@ const TYPES = ['', 'counter', 'gauge', 'histogram', 'summary'];
 const SORTS = ['series', 'alpha', 'newest_sample', 'rules', 'last_queried'];
 /** The columns that the node fills only for callers without selectors. */
 const OF_TENANT = ['Cost of 7 days', 'Rules', 'Last queried'];
+/** The most that the node's search lists. */
+const MAX_CANDIDATES = 10_000;
+/** Without a threshold, this algorithm matches substrings only. */
+const SUBSTRINGS = { fuzz_alg: 'jarowinkler', case_sensitive: 'false' };
+
+/** @param {string[]} names @returns {Matcher} */
+function anyOf(names) {
+  return { name: '__name__', op: '=~', value: names.map(escapeRegex).join('|') };
+}
+
+/**
+ * The node accepts a metric that has any one of several terms. So it searches for the longest word, and the page
+ * checks the others.
+ * @param {string[]} words @param {import('../core/state.js').Params} filters @param {AbortSignal} signal
+ */
+async function withAllWords(words, filters, signal) {
+  const [longest] = words.toSorted((a, b) => b.length - a.length);
+  const query = { ...filters, 'search[]': longest, include_metadata: 'true', limit: MAX_CANDIDATES };
+  const { results, trailer } = await search('metric_names', query, { signal });
+  if (trailer.has_more) throw new Error(`Too many metrics have “${longest}”. Add a longer word, or a matcher.`);
+  return results.filter(({ name, help = '' }) => words.every((word) => `${name} ${help}`.toLowerCase().includes(word)))
+    .map(({ name }) => String(name));
+}
 
 /** @param {string} text @param {string} type @param {string} sort @param {AbortSignal} signal */
 async function findMetrics(text, type, sort, signal) {
   const [stats, matchers] = [statsParams(), seriesMatchers()];
-  // Without a threshold, this algorithm matches substrings only.
-  const terms = { 'search[]': text, fuzz_alg: 'jarowinkler', case_sensitive: 'false' };
-  const filters = { type, search_help: 'true', 'match[]': matchers.length > 0 && selector('', matchers) };
+  const words = text.toLowerCase().split(/\s+/);
+  const common = { ...SUBSTRINGS, start: stats.start, end: stats.end };
+  const filters = { ...common, type, search_help: 'true', 'match[]': matchers.length > 0 && selector('', matchers) };
+  const names = words.length > 1 && await withAllWords(words, filters, signal);
+  const terms = names ? { 'match[]': selector('', [ANY_SERIES, anyOf(names), ...matchers]) } : { 'search[]': text };
   const order = { sort_by: sort, sort_dir: sort === 'alpha' ? 'asc' : 'dsc', offset: offset(), limit: PAGE_SIZE };
-  const { results, trailer } = await search('metric_names', { ...stats, ...terms, ...filters, ...order }, { signal });
-  const fuzzy = { ...terms, start: stats.start, end: stats.end, fuzz_threshold: 75, sort_by: 'score', limit: 5 };
+  // A list of names may be too long for a URL.
+  const { results, trailer } =
+    await search('metric_names', { ...stats, ...filters, ...terms, ...order }, { method: 'POST', signal });
+  const fuzzy = { ...common, 'search[]': text, fuzz_threshold: 75, sort_by: 'score', limit: 5 };
   const nearest = trailer.total === 0 && text ? (await search('metric_names', fuzzy, { signal })).results : [];
   return {
     metrics: /** @type {Metric[]} */ (results),
@@ -71,8 +99,7 @@ function NoMetrics({ nearest, isFiltered }) {
  */
 async function loadCosts(names, matchers, signal) {
   if (names.length === 0 || tenants.value.length > 1 || !maySee('tenant')) return [];
-  const byName = { name: '__name__', op: '=~', value: names.map(escapeRegex).join('|') };
-  const query = { by: 'metric', selector: selector('', [byName, ...matchers]), limit: PAGE_SIZE };
+  const query = { by: 'metric', selector: selector('', [anyOf(names), ...matchers]), limit: PAGE_SIZE };
   return (await call('status/usage', query, { signal })).rows;
 }
 

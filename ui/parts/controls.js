@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h, useEffect, useId, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
-import { formatMatcher, parseMatchers } from '../core/promql.js';
+import { formatMatcher, matchersOf, parseSelector } from '../core/promql.js';
 
 /** @typedef {import('preact').ComponentChildren} Children */
 /** @typedef {keyof typeof ICONS} IconName */
@@ -237,13 +237,15 @@ export function SearchField({ label, value, onInput, placeholder = label, childr
 /**
  * A filter of label matchers, shown as chips, and plain words. Enter turns `job=api` into a chip; text without an
  * operator is passed on as `search` while it is typed. Matchers are strings such as `job="api"`, as the URL holds them.
+ * The name in `up{job="api"}` becomes the search, since alerts and targets have no `__name__`. In a field without
+ * `search`, it becomes a matcher.
  * @param {{label: string, matchers: string[], search?: string, placeholder: string,
  *   onChange: (filter: {matchers: string[], search: string}) => void}} props
  */
-export function MatcherField({ label, matchers, search = '', placeholder, onChange }) {
+export function MatcherField({ label, matchers, search, placeholder, onChange }) {
   const [draft, setDraft] = useState('');
   const [error, setError] = useState('');
-  const change = (/** @type {string[]} */ next) => onChange({ matchers: next, search });
+  const change = (/** @type {string[]} */ next) => onChange({ matchers: next, search: search ?? '' });
   const onInput = (/** @type {string} */ text) => {
     const isMatcher = /[={]|!~/.test(text);
     setDraft(isMatcher ? text : '');
@@ -253,17 +255,19 @@ export function MatcherField({ label, matchers, search = '', placeholder, onChan
   const onKeyDown = (/** @type {KeyboardEvent} */ event) => {
     if (event.key === 'Backspace' && !draft && !search && matchers.length > 0) change(matchers.slice(0, -1));
     if (event.key !== 'Enter' || !draft) return;
-    const parsed = parseMatchers(draft);
+    const parsed = parseSelector(draft);
     if (!parsed) return setError(`“${draft}” is not a matcher. Write job="api", or use !=, =~ or !~.`);
     setDraft('');
-    change([...new Set([...matchers, ...parsed.map(formatMatcher)])]);
+    const byName = search === undefined && parsed.metric ? matchersOf({ __name__: parsed.metric }) : [];
+    const added = [...byName, ...parsed.matchers].map(formatMatcher);
+    onChange({ matchers: [...new Set([...matchers, ...added])], search: parsed.metric });
   };
   const chips = matchers.map((matcher) => h('span', { class: 'chip', key: matcher }, matcher, h(Button, {
     kind: 'link', icon: 'close', label: `Remove ${matcher}`,
     onClick: () => change(matchers.filter((other) => other !== matcher)),
   })));
   return h('div', { class: 'matchers grow' },
-    h(SearchField, { label, placeholder, value: draft || search, onInput, onKeyDown }, chips),
+    h(SearchField, { label, placeholder, value: draft || search || '', onInput, onKeyDown }, chips),
     error && h('p', { class: 'critical small', role: 'alert' }, error));
 }
 

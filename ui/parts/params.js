@@ -14,6 +14,8 @@ import { Segments } from './controls.js';
 /** @typedef {[value: string, text: string][]} Options */
 
 export const PAGE_SIZE = 50;
+/** Any series passes it. It makes a selector valid whose other matchers accept an empty value, as `job!="a"` does. */
+export const ANY_SERIES = { name: '__name__', op: '!=', value: '' };
 
 /** The value of a parameter that has one of `values`. @param {string} name @param {string[]} values */
 export function choice(name, values) {
@@ -58,8 +60,8 @@ export function matchers() {
   });
 }
 
-/** The matchers in `match` and one that any series passes, which makes `{job!="a"}` a valid selector. */
+/** The matchers in `match`, if there are any, as those of a valid selector. */
 export function seriesMatchers() {
   const all = matchers();
-  return all.length > 0 ? [{ name: '__name__', op: '!=', value: '' }, ...all] : [];
+  return all.length > 0 ? [ANY_SERIES, ...all] : [];
 }

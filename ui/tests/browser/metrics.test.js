@@ -1,7 +1,7 @@
 /** The Metrics screen. */
 
 import assert from 'node:assert/strict';
-import { checkScreen, HOSTILE, settled, suite, tableRows } from '../support/browser.js';
+import { checkScreen, HOSTILE, paste, settled, suite, tableRows, typeSlowly } from '../support/browser.js';
 import { samples } from '../support/node.js';
 import { ODD_NAME, shop } from '../support/metrics.js';
 
@@ -13,6 +13,12 @@ const { node, pageTest } = suite(async (node) => {
   await node.get('query?query=http_requests_total');
   await node.write(Array.from({ length: 120 }, (_, index) =>
     ({ labels: { __name__: `metric_${index}` }, samples: samples(1, () => 1) })), 'many');
+  await node.write([
+    ['node_memory_MemAvailable_bytes', 'node', ''], ['node_memory_MemFree_bytes', 'node', ''],
+    ['node_filesystem_avail_bytes', 'node', 'Filesystem space available to non-root users in bytes.'],
+    ['node_load1', 'node', '1m load average.'], ['node_load1', 'other', ''], ['app_queue_depth', 'app', ''],
+  ].map(([name, job, help]) =>
+    ({ labels: { __name__: name, job }, type: 'gauge', help, samples: samples(1, () => 1) })), 'host');
 }, { config: { enable_admin_api: true, ui: { cost_per_gib_month: 0.02 } } });
 
 /** @param {import('../support/browser.js').Page} page @param {string} count */
@@ -38,6 +44,40 @@ pageTest('metrics are found by name, help, type and labels', async (page) => {
   assert.deepEqual(await namesOf(page, '3 metrics'), ['process_resident_memory_bytes', ODD_NAME, 'up']);
   await page.goto('metrics?type=counter');
   assert.deepEqual(await namesOf(page, '1 metric'), ['http_requests_total']);
+});
+
+pageTest('each word of a search may stand anywhere in the name or the help', async (page) => {
+  for (const [words, name] of [
+    ['available memory', 'node_memory_MemAvailable_bytes'], ['queue  depth ', 'app_queue_depth'],
+    ['Space avail_bytes', 'node_filesystem_avail_bytes'],
+  ]) {
+    await page.goto('metrics?t=host');
+    await page.getByLabel('Search metrics').focus();
+    await typeSlowly(page, words);
+    assert.deepEqual(await namesOf(page, '1 metric'), [name]);
+  }
+  await page.getByLabel('Search metrics').fill('queue memory');
+  await page.getByText('No metric matches in this range').waitFor();
+  await page.goto('metrics?t=many&search=1+metric&sort=alpha&offset=38');
+  assert.deepEqual(await namesOf(page, '39 metrics'), ['metric_91']);
+});
+
+pageTest('a pasted selector finds its metric, and counts only its series', async (page) => {
+  await page.goto('metrics?t=host');
+  await page.getByLabel('Search metrics').focus();
+  await paste(page, '    node_load1{job="node"}\n');
+  await page.keyboard.press('Enter');
+  assert.deepEqual(await namesOf(page, '1 metric'), ['node_load1']);
+  await page.getByRole('link', { name: 'node_load1' }).click();
+  await page.getByText('gauge · 1 series').waitFor();
+
+  // This field has no search for words.
+  await page.goto('storage?t=host&by=metric');
+  await page.getByLabel('Count only some series').focus();
+  await paste(page, 'node_load1{job="node"}');
+  await page.keyboard.press('Enter');
+  await page.getByRole('button', { name: 'Remove __name__="node_load1"' }).waitFor();
+  await page.getByRole('button', { name: 'Remove job="node"' }).waitFor();
 });
 
 pageTest('an empty list says what to do, and a long one has pages', async (page) => {

@@ -5,7 +5,9 @@ import { test } from 'node:test';
 import {
   descending, formatDuration, formatNumber, formatRough, formatValue, shellQuote, toCsv, toSentence,
 } from '../../core/format.js';
-import { formatLabels, labelValue, parseMatchers, quote, selector, tokenize, unquote } from '../../core/promql.js';
+import {
+  formatLabels, labelValue, parseMatchers, parseSelector, quote, selector, tokenize, unquote,
+} from '../../core/promql.js';
 import {
   formatMoment, formatWhen, isZone, parseDuration, parseRange, parseTime, roundStep, timeAxis, toDuration, toEditable,
 } from '../../core/time.js';
@@ -113,6 +115,17 @@ test('matchers are read completely or not at all', () => {
   ]);
   for (const text of ['job', 'job="a', 'a=b, c', '="a"', 'a="b" c="d"', 'a=b c=d', '{a=b', 'a==b']) {
     assert.equal(parseMatchers(text), undefined, text);
+  }
+});
+
+test('a selector may begin with its metric', () => {
+  const matchers = [{ name: 'job', op: '=', value: 'a' }];
+  for (const [text, metric] of [['  up {job="a"} ', 'up'], ['{"a.b", job="a"}', 'a.b'], ['{"job"="a"}', '']]) {
+    assert.deepEqual(parseSelector(text), { metric, matchers }, text);
+  }
+  assert.deepEqual(parseSelector('{"a.b"}'), { metric: 'a.b', matchers: [] });
+  for (const text of ['up{job="a"', 'up{job}', 'up{job="a"} > 1', 'rate(up{job="a"})']) {
+    assert.equal(parseSelector(text), undefined, text);
   }
 });
 
