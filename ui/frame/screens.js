@@ -32,7 +32,7 @@ export const SCREENS = [
     files: ['jobs/jobs.js', 'jobs/jobs.css', 'parts/params.js'],
     later: [
       'jobs/grid.js', 'jobs/plans.js', 'jobs/tile.js', 'jobs/ranking.js', 'jobs/comparison.js', 'jobs/change.js',
-      'jobs/lines.js', 'parts/range.js', ...RANGE_QUERIES, ...GRAPHS,
+      'jobs/lines.js', 'jobs/outliers.js', 'jobs/targets.js', 'parts/range.js', ...RANGE_QUERIES, ...GRAPHS,
     ],
   },
   {

@@ -8,11 +8,12 @@
 
 import { parseValue } from '../core/format.js';
 import { changeOf } from './change.js';
+import { asMoment, OUTCOMES } from './plans.js';
 
 /**
  * @typedef {import('./plans.js').Plan} Plan
  * @typedef {import('../graph/matrix.js').ApiSeries[]} Outline
- * @typedef {import('./change.js').Change & {labels: import('../core/promql.js').Labels}} Finding
+ * @typedef {import('./change.js').Change & {labels: import('../core/promql.js').Labels, unit: Plan['unit']}} Finding
  *   `labels` name the line that changed most, if there are several
  * @typedef {(query: string) => Promise<Outline | Error & {status: number}>} Ask it throws only when it is stopped
  */
@@ -20,14 +21,16 @@ import { changeOf } from './change.js';
 const GRAPHS_PER_QUERY = 25;
 /** The statuses of a query that is blocked or exceeds a limit. Others would meet the next query too. */
 const REFUSALS = [400, 413, 422];
-/** Their values are compared one by one: the sum of all requests stays the same when they begin to fail. */
-const OUTCOMES = [
-  'code', 'status', 'status_code', 'response_code', 'http_response_status_code', 'grpc_code', 'result', 'outcome',
-  'reason', 'phase', 'condition', 'level', 'state', 'mode',
-];
+
+/** The plan that the values call for, if it is another. @param {Plan} plan @param {Outline} outline */
+function betterPlan(plan, outline) {
+  if (outline.some(({ histograms }) => histograms)) return plan.native;
+  const [time, value] = outline[0]?.values?.at(-1) ?? [0, 'NaN'];
+  return asMoment(plan, parseValue(value), time);
+}
 
 export class Comparison {
-  /** By title. @type {Map<string, {outline: Outline, grain?: number}>} */
+  /** By title. @type {Map<string, {outline: Outline, plan: Plan}>} */
   outlines = new Map();
   /** By title, the oldest first. @type {Map<string, Error>} */
   failures = new Map();
@@ -58,13 +61,14 @@ export class Comparison {
       await this.#readTogether(plans.slice(plans.length / 2), ask);
       return;
     }
-    const natives = [];
-    for (const [index, { title, native, grain }] of plans.entries()) {
+    const replacements = [];
+    for (const [index, plan] of plans.entries()) {
       const outline = answer.filter(({ metric }) => metric.graph === String(index));
-      if (native && outline.some(({ histograms }) => histograms)) natives.push(native);
-      else this.outlines.set(title, { outline, grain });
+      const better = betterPlan(plan, outline);
+      if (better) replacements.push(better);
+      else this.outlines.set(plan.title, { outline, plan });
     }
-    if (natives.length > 0) await this.#readTogether(natives, ask);
+    if (replacements.length > 0) await this.#readTogether(replacements, ask);
   }
 
   /**
@@ -76,13 +80,13 @@ export class Comparison {
       .reduce((time, { values }) => Math.min(time, values?.[0][0] ?? to), to);
     /** @type {Map<string, Finding>} */
     const findings = new Map();
-    for (const [title, { outline, grain }] of this.outlines) {
+    for (const [title, { outline, plan: { grain, unit } }] of this.outlines) {
       let largest = { score: 0, labels: {} };
       for (const { metric: { graph: _, ...labels }, values = [] } of outline) {
         const change = changeOf(values.map(([time, value]) => [time, parseValue(value)]), { from, at, to }, grain);
         if (change.score > largest.score) largest = { ...change, labels: outline.length > 1 ? labels : {} };
       }
-      findings.set(title, largest);
+      findings.set(title, { ...largest, unit });
     }
     return { findings, from };
   }

@@ -3,64 +3,37 @@
  *
  * *Invariants:* the URL holds the whole view; graphs are never shown under other matchers than their own; a refresh
  * does not reorder them.
- * *Not here:* their queries (plans.js), one graph (tile.js), the comparison (ranking.js).
+ * *Not here:* their queries (plans.js), one graph (tile.js), the comparison (ranking.js), health (targets.js).
  */
 
-import { Fragment, h, useEffect, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
+import { Fragment, h, useEffect, useLayoutEffect, useRef } from '../vendor/libs.js';
 import {
   call, effectiveTenant, LONG_SPACING_SECONDS, loadSpacing, loadTimeLimits, search, useLoad,
 } from '../core/api.js';
-import { formatCount, formatNumber } from '../core/format.js';
+import { formatNumber } from '../core/format.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import {
-  currentRange, DEFAULT_FROM, href, hrefWith, isPhone, now, param, params, rangeParams, setParams, zone,
+  currentRange, DEFAULT_FROM, href, hrefWith, now, param, params, rangeParams, setParams, zone,
 } from '../core/state.js';
 import { parseTime, roundStep, toDuration } from '../core/time.js';
 import { allowedRange } from '../graph/data.js';
-import { Empty, loaded, Notice, Sign, warningNotice } from '../parts/content.js';
-import { Button, CopyButton, Items, MatcherField, Popover, TextField } from '../parts/controls.js';
+import { Empty, loaded, Notice, warningNotice } from '../parts/content.js';
+import { CopyButton, MatcherField } from '../parts/controls.js';
 import { matchers, offset, Pages, seriesMatchers } from '../parts/params.js';
 import { RangePicker, refreshes, RefreshMenu } from '../parts/range.js';
 import { STEPS } from './lines.js';
-import { labelMatchers, plansOf, withBucketTypes } from './plans.js';
+import { plansOf, withBucketTypes } from './plans.js';
 import { Ranking, SECONDS_AFTER } from './ranking.js';
+import { loadTargetLabels, Targets } from './targets.js';
 import { Tile } from './tile.js';
 
-/**
- * @typedef {Awaited<ReturnType<typeof loadContents>>} Contents
- * @typedef {{name: string, state: keyof typeof STATES, match: string[]}} Target
- */
+/** @typedef {Awaited<ReturnType<typeof loadContents>>} Contents */
 
 /** The most that the node's search lists. */
 const MAX_METRICS = 10_000;
 const PAGE_GRAPHS = 120;
-const MAX_MENU_TARGETS = 50;
 /** It holds three samples, unless their spacing is long. */
 const RATE_SECONDS = 300;
-/** The signs of the states of a target, in the order in which targets are listed. */
-const STATES = /** @type {const} */ ({ down: 'critical', up: 'well', unknown: 'unknown' });
-
-/**
- * The targets with their state at the end. One whose probe fails is down.
- * @param {{start: number, end: number}} times @param {number | undefined} lookback @param {AbortSignal} signal
- */
-async function loadTargets(times, lookback, signal) {
-  const others = params('match');
-  const states = ['probe_success', 'up'].map((name) => selector(name, labelMatchers(matchers())));
-  const query = `min by (instance) (${states.join(' or ')})`;
-  /** @type {[string[], {result: import('./jobs.js').Row[]}]} */
-  const [names, { result }] = await Promise.all([
-    call('label/instance/values', { 'match[]': selector('', seriesMatchers()), ...times, track: 'false' }, { signal }),
-    call('query', { query, time: Math.min(times.end, now()), lookback_delta: lookback, track: 'false' }, { signal }),
-  ]);
-  const ups = new Map(result.map(({ metric, value }) => [metric.instance, value[1]]));
-  const rank = (/** @type {Target} */ { state }) => Object.keys(STATES).indexOf(state);
-  return names.map(/** @returns {Target} */ (name) => ({
-    name,
-    state: !ups.has(name) ? 'unknown' : ups.get(name) === '0' ? 'down' : 'up',
-    match: [...new Set([...others, formatMatcher({ name: 'instance', op: '=', value: name })])],
-  })).sort((a, b) => rank(a) - rank(b));
-}
 
 /**
  * The lookback, unless it is the usual one, the shortest range of `rate`, and whether all series have just begun.
@@ -91,13 +64,16 @@ async function loadContents(signal) {
   const range = await allowedRange(wanted, signal);
   const times = { start: range.from, end: range.to };
   const { lookback, shortest, isNew } = await loadWindows(range, signal);
-  const [{ results, trailer }, targets] = await Promise.all([
+  const [{ results, trailer }, targets, targetLabels] = await Promise.all([
     search('metric_names', { 'match[]': all, ...times, include_metadata: 'true', limit: MAX_METRICS }, { signal }),
-    loadTargets(times, lookback, signal),
+    /** @type {Promise<string[]>} */
+    (call('label/instance/values', { 'match[]': all, ...times, track: 'false' }, { signal })),
+    loadTargetLabels(times, signal),
   ]);
   const metrics = await withBucketTypes(results, (more) => call('label/__name__/values',
     { 'match[]': selector('', [...scope, ...more]), ...times, track: 'false' }, { signal }));
-  const plan = (/** @type {number} */ window) => plansOf(metrics, scope, toDuration(window), targets.length);
+  const plan = (/** @type {number} */ window) =>
+    plansOf(metrics, scope, toDuration(window), targets.length, targetLabels);
   return {
     range, scope, targets, at, isNew, isCut: Boolean(trailer.has_more),
     outlines: at === undefined ? [] : plan(Math.max(RATE_SECONDS, shortest)),
@@ -105,25 +81,8 @@ async function loadContents(signal) {
   };
 }
 
-/** @param {Target} target */
-function targetLink({ match }) {
-  return hrefWith({ match, offset: null });
-}
-
-/** @param {{targets: Target[], close: () => void}} props */
-function TargetMenu({ targets, close }) {
-  const [text, setText] = useState('');
-  const found = targets.filter(({ name }) => name.toLowerCase().includes(text.trim().toLowerCase()));
-  const items = found.slice(0, MAX_MENU_TARGETS)
-    .map((target) => ({ text: target.name, note: target.state, href: targetLink(target) }));
-  return h('div', { class: 'stack' }, h(TextField, { label: 'Search targets', value: text, onInput: setText }),
-    h(Items, { items, close }),
-    found.length > items.length && h('p', { class: 'muted' }, `and ${formatNumber(found.length - items.length)} more`));
-}
-
 /** @param {Contents} contents */
-function Heading({ scope, targets, range }) {
-  const shown = targets.slice(0, isPhone.value ? 4 : 8);
+function Heading({ scope, targets, range, lookback }) {
   const link = () =>
     new URL(hrefWith({ ...rangeParams(range), t: effectiveTenant.value, tz: zone.value }), location.href).href;
   const steps = scope.map((matcher, index) => {
@@ -133,13 +92,7 @@ function Heading({ scope, targets, range }) {
   });
   return h('div', { class: 'bar grid-heading' },
     h('h2', null, h('a', { href: href('jobs') }, 'Jobs'), steps),
-    h('div', { class: 'bar grow', role: 'group', 'aria-label': 'Targets' },
-      shown.map((target) => (target.match.length === params('match').length
-        ? h(Sign, { level: STATES[target.state] }, target.state)
-        : h(Button, { href: targetLink(target) }, h(Sign, { level: STATES[target.state], label: target.state }),
-          h('span', { class: 'cut' }, target.name)))),
-      targets.length > shown.length && h(Popover,
-        { text: formatCount(targets.length, 'target'), content: (close) => h(TargetMenu, { targets, close }) })),
+    h(Targets, { names: targets, range, lookback }),
     h(CopyButton, { kind: 'link', text: link }, 'Copy link'));
 }
 
@@ -149,14 +102,24 @@ function searched(plans) {
   return plans.filter(({ title, help = '' }) => words.every((word) => `${title} ${help}`.toLowerCase().includes(word)));
 }
 
+function endsNow() {
+  return param('to', 'now') === 'now';
+}
+
+function NoSamples() {
+  const wanted = h('code', null, selector('', matchers()));
+  return endsNow()
+    ? h(Empty, { title: 'Waiting for the first sample' },
+      h('p', null, 'The graphs appear by themselves when ', wanted, ' has one. For older ones, choose a longer range.'))
+    : h(Empty, { title: 'No samples in this range' }, h('p', null, 'Choose another range for ', wanted, '.'));
+}
+
 /** @param {Contents & {findings?: import('./ranking.js').Findings}} props */
 function Tiles({ plans, range, lookback, at, findings }) {
+  if (plans.length === 0) return h(NoSamples, null);
   const score = (/** @type {import('./plans.js').Plan} */ { title }) => findings?.get(title)?.score ?? 0;
   const found = searched(plans).sort((a, b) => score(b) - score(a));
-  if (found.length === 0) {
-    return h(Empty, { title: 'No metric matches in this range' },
-      h('p', null, 'Remove a word or a matcher, or choose a longer range.'));
-  }
+  if (found.length === 0) return h(Empty, { title: 'No metric matches' }, h('p', null, 'Remove a word.'));
   const bands = at === undefined ? [] : [{ from: at, to: at + SECONDS_AFTER }];
   return h(Fragment, null,
     h('div', { class: 'tiles' }, found.slice(offset(), offset() + PAGE_GRAPHS).map((plan) =>
@@ -164,13 +127,17 @@ function Tiles({ plans, range, lookback, at, findings }) {
     h(Pages, { total: found.length, size: PAGE_GRAPHS }));
 }
 
-/** Waits for a first sample, and then follows it, unless the link has a time. @param {Contents | undefined} contents */
-function useFirstSamples(contents, /** @type {() => void} */ reload) {
+/**
+ * Waits for a first sample, and then follows it, unless the link has a time.
+ * @param {import('../core/api.js').Load<Contents>} load
+ */
+function useFirstSamples({ data: contents, key, reload }) {
   const isOpen = !['from', 'to', 'at'].some((name) => param(name));
+  // The key changes after a failure too, so the wait outlasts a restart of the node.
   useEffect(() => {
-    const timer = isOpen && contents?.plans.length === 0 ? setTimeout(reload, 5000) : 0;
+    const timer = endsNow() && contents?.plans.length === 0 ? setTimeout(reload, 5000) : 0;
     return () => clearTimeout(timer);
-  }, [contents]);
+  }, [key]);
   const hasChosen = useRef(false);
   useEffect(() => {
     if (!contents?.plans.length || hasChosen.current) return;
@@ -181,7 +148,7 @@ function useFirstSamples(contents, /** @type {() => void} */ reload) {
 
 function Graphs() {
   const load = useLoad(loadContents, [param('from'), param('to'), refreshes.value]);
-  useFirstSamples(load.data, load.reload);
+  useFirstSamples(load);
   useLayoutEffect(() => { scrollTo(0, 0); }, [offset()]);
   return loaded(load, (contents) => {
     const { range, at, isCut, outlines, warnings } = contents;

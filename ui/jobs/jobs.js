@@ -23,6 +23,7 @@ import { offset, Pages } from '../parts/params.js';
  * @property {string} name
  * @property {number} up targets, like `down`
  * @property {number} down
+ * @property {number} expected the targets that reported in the last hour, and were not removed
  * @property {number} [spacing] the seconds between its samples, if they are rare
  * @property {{critical: number, warning: number, info: number}} alerts
  * @property {(number | undefined)[]} past the share of its targets that were up in each slot; empty without `up`
@@ -34,6 +35,11 @@ const OWN_JOB = 'metrolith';
 const PAGE_JOBS = 60;
 const SLOTS = 30;
 const SLOT_SECONDS = 120;
+/**
+ * With this lookback, `up` also has the targets that have gone quiet. One that was removed on purpose stays out, since
+ * its series ends with a staleness marker.
+ */
+export const MISSING_SECONDS = SLOTS * SLOT_SECONDS;
 /** The list waits this long for the last hour, which may add jobs and so move the others. */
 const PAST_WAIT_MS = 2000;
 const MAX_SLOW_JOBS = 30;
@@ -47,11 +53,15 @@ function statesQuery(matchers) {
 
 /** @param {AbortSignal} signal */
 async function loadPresent(signal) {
-  const queries = [statesQuery([]), 'count by (job, severity) (ALERTS{alertstate="firing"})'];
+  const queries = [
+    { query: statesQuery([]) },
+    { query: 'count by (job) (up)', lookback_delta: MISSING_SECONDS },
+    { query: 'count by (job, severity) (ALERTS{alertstate="firing"})' },
+  ];
   const warnings = new Set();
   /** @type {Row[][]} */
   const rows = await Promise.all(queries.map(async (query) =>
-    (await call('query', { query, track: 'false' }, { signal, warnings })).result));
+    (await call('query', { ...query, track: 'false' }, { signal, warnings })).result));
   return { rows, warnings };
 }
 
@@ -93,22 +103,26 @@ async function loadPast(signal) {
 }
 
 /** @param {Job} job @returns {{level: import('../parts/content.js').Level, text: string, trouble: number}} */
-function healthOf({ up, down, past }) {
-  if (down > 0) {
-    const text = `${formatNumber(down)} of ${formatCount(up + down, 'target')} down`;
-    return up > 0 ? { level: 'warning', text, trouble: 1 } : { level: 'critical', text, trouble: 2 };
+function healthOf({ up, down, expected, past }) {
+  if (up + down === 0) {
+    return past.length + expected > 0 ? { level: 'warning', text: 'No longer reports', trouble: 1 }
+      : { level: 'unknown', text: 'Health unknown without “up”', trouble: 0 };
   }
-  if (up > 0) return { level: 'well', text: `${formatCount(up, 'target')} up`, trouble: 0 };
-  return past.length > 0 ? { level: 'warning', text: 'No longer reports', trouble: 1 }
-    : { level: 'unknown', text: 'Health unknown without “up”', trouble: 0 };
+  const all = Math.max(expected, up + down);
+  if (up === all) return { level: 'well', text: `${formatCount(up, 'target')} up`, trouble: 0 };
+  const missing = all - up - down;
+  const share = `${formatNumber(down || missing)} of ${formatCount(all, 'target')} ${down ? 'down' : 'missing'}`;
+  const text = down && missing ? `${share}, ${formatNumber(missing)} missing` : share;
+  return up > 0 ? { level: 'warning', text, trouble: 1 } : { level: 'critical', text, trouble: 2 };
 }
 
 /** Trouble first, and Metrolith last. @param {Row[][]} present @param {Awaited<ReturnType<typeof loadPast>>} [past] */
-function toJobs([targets, alerts], { names, rows, end, slow } = { names: [], rows: [], end: 0, slow: [] }) {
+function toJobs([targets, expected, alerts], { names, rows, end, slow } = { names: [], rows: [], end: 0, slow: [] }) {
   /** @type {Map<string, Job>} */
   const jobs = new Map();
   const jobOf = (name = '') => {
-    const job = jobs.get(name) ?? { name, up: 0, down: 0, alerts: { critical: 0, warning: 0, info: 0 }, past: [] };
+    const job = jobs.get(name)
+      ?? { name, up: 0, down: 0, expected: 0, alerts: { critical: 0, warning: 0, info: 0 }, past: [] };
     if (name) jobs.set(name, job);
     return job;
   };
@@ -116,6 +130,7 @@ function toJobs([targets, alerts], { names, rows, end, slow } = { names: [], row
   for (const { name, spacing } of slow) jobOf(name).spacing = spacing;
   const all = [...targets.filter(({ metric }) => !jobOf(metric.job).spacing), ...slow.flatMap(({ states }) => states)];
   for (const { metric, value } of all) jobOf(metric.job)[metric.up === '0' ? 'down' : 'up'] += Number(value[1]);
+  for (const { metric, value } of expected) jobOf(metric.job).expected = Number(value[1]);
   for (const { metric, value } of alerts) jobOf(metric.job).alerts[severityLevel(metric.severity)] += Number(value[1]);
   for (const { metric, values } of rows) {
     const shares = new Map(values.map(([time, share]) => [SLOTS - 1 - (end - time) / SLOT_SECONDS, Number(share)]));

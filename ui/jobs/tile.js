@@ -10,21 +10,23 @@ import { h, useEffect, useRef, useState } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatRough } from '../core/format.js';
 import { sharedLabels } from '../core/promql.js';
-import { href, param, params, setParams } from '../core/state.js';
+import { href, param, params, setParams, toggled } from '../core/state.js';
 import { COLOURS } from '../graph/data.js';
 import { Graph, Swatch } from '../graph/graph.js';
-import { Failure, loaded } from '../parts/content.js';
+import { Failure, loaded, When } from '../parts/content.js';
 import { Button, Menu } from '../parts/controls.js';
 import { matchers } from '../parts/params.js';
 import { setRange, zoomOut } from '../parts/range.js';
 import { CLEAR_CHANGE } from './change.js';
 import { loadLines } from './lines.js';
+import { targetLink } from './targets.js';
 
 /**
  * @typedef {import('./plans.js').Plan} Plan
  * @typedef {import('../core/time.js').Range} Range
  * @typedef {import('../graph/graph.js').Band} Band
  * @typedef {import('./comparison.js').Finding} Finding
+ * @typedef {Awaited<ReturnType<typeof loadLines>>} Lines
  */
 
 const SHOWN_LABELS = 3;
@@ -84,24 +86,42 @@ function Breakdown({ title, labels, by }) {
     items.length > 0 && h(Menu, { icon: 'more', label: 'More labels', items }));
 }
 
-/** `Rose from 0.2 to 14 on average for code=500`. @param {Finding} finding @param {Plan['unit']} unit */
-function describe({ before, after, labels }, unit) {
-  const [from, to] = [before, after].map((value) => formatRough(value, unit));
+/** ` for code=500`, or nothing. @param {import('../core/promql.js').Labels} labels */
+function forLabels(labels) {
   const which = Object.entries(labels).map((pair) => pair.join('=')).join(', ');
-  const what = before === undefined ? 'Began' : after === undefined ? 'Ended'
-    : `${after > before ? 'Rose' : 'Fell'} from ${from} to ${to} on average`;
-  return which ? `${what} for ${which}` : what;
+  return which && ` for ${which}`;
 }
 
-/** The lines with their newest values. @param {Awaited<ReturnType<typeof loadLines>>} props */
-function Legend({ lines, unit }) {
+/** @param {number | undefined} value @param {Plan} plan */
+function formatSample(value, { unit, blank }) {
+  return (Number.isNaN(value) && blank) || formatRough(value, unit);
+}
+
+/** `Rose from 0.2 to 14 on average for code=500`. @param {Finding} finding */
+function describe({ before, after, labels, unit }) {
+  const [from, to] = [before, after].map((value) => formatRough(value, unit));
+  const what = before === undefined ? 'Began' : after === undefined ? 'Ended'
+    : `${after > before ? 'Rose' : 'Fell'} from ${from} to ${to} on average`;
+  return what + forLabels(labels);
+}
+
+/** `web-2 has 14 for code=500 since 12:40. The median is 0.` @param {Lines} props */
+function Outliers({ outliers, hasMoreOutliers, plan }) {
+  return outliers.length > 0 && h('ul', { class: 'tile-outliers small' },
+    outliers.map(({ target, labels, value, median, isOver, time }) => h('li', null,
+      h('a', { href: targetLink(target) }, target), isOver ? ' had ' : ' has ',
+      h('b', null, formatSample(value, plan)), forLabels(labels),
+      time && [isOver ? ' at ' : ' since ', h(When, { time })],
+      `. The median ${isOver ? 'was' : 'is'} ${formatSample(median, plan)}.`)),
+    hasMoreOutliers && h('li', null, 'More targets differ.'));
+}
+
+/** The lines with their newest values. @param {Lines} props */
+function Legend({ lines, plan }) {
   const unnamed = lines.length > 1 ? 'without the label' : lines[0].present.at(-1) ? 'last' : '';
-  // A bare number would read as a part of the value.
-  const name = (/** @type {[string, string]} */ pair) => (/^[\d.]+$/.test(pair[1]) ? pair.join('=') : pair[1]);
   return h('ul', { class: 'tile-legend small' }, lines.map((line) => h('li', null, h(Swatch, { line }),
-    h('span', { class: 'cut muted', title: line.name }, Object.entries(line.labels).map(name).join(' ') || unnamed,
-      line.holder && ` (${line.holder})`),
-    line.present.at(-1) ? h('b', null, formatRough(line.last, unit)) : 'ended')));
+    h('span', { class: 'muted', title: line.key }, Object.keys(line.labels).length > 0 ? line.name : unnamed),
+    line.present.at(-1) ? h('b', null, formatSample(line.last, plan)) : 'ended')));
 }
 
 /** @param {{plan: Plan, range: Range, lookback?: number, bands?: Band[], findings?: Map<string, Finding>}} props */
@@ -112,26 +132,31 @@ export function Tile({ plan, range, lookback, bands, findings }) {
   const label = params('by').find((choice) => choice.startsWith(`${title}/`))?.slice(title.length + 1)
     ?? Object.keys(change?.labels ?? {}).find((name) => name !== 'quantile') ?? plan.by ?? '';
   const by = label ? [label] : [];
-  const { element, seen } = useWhileInView({ plan, by, range, lookback });
+  const isRaw = params('raw').includes(title);
+  const toggleRaw = () => setParams({ raw: toggled(params('raw'), title) }, { push: true });
+  const { element, seen } = useWhileInView({ plan, by, range, lookback, isRaw });
   const load = useLoad(async (signal) => seen && loadLines(seen, signal), [seen]);
   const labels = useLoad(async (signal) => seen && loadLabels(seen, signal), [seen?.plan.series, seen?.range]);
-  const { caption, unit, query } = load.data ?? { ...plan, query: plan.query(by), ...!label && plan.each };
+  const { caption, query } = load.data ?? { ...plan, query: plan.query(by), ...!label && plan.each };
   const explore = href('explore', { q: query, from: param('from'), to: param('to') });
   return h('article', { class: 'card tile', ref: element, 'aria-label': title },
     h('header', null,
       h('div', { class: 'grow' }, h('h3', null, title),
         h('p', { class: 'muted small cut', title: help }, caption, help && ` · ${help}`)),
+      load.data?.isMoment && h(Button, { kind: 'bare', pressed: isRaw, onClick: toggleRaw }, 'Value'),
       h(Button, { kind: 'bare', icon: 'explore', label: `Open ${title} in Explore`, href: explore })),
-    change && h('p', { class: 'tile-change small' }, describe(change, plan.unit)),
+    change && h('p', { class: 'tile-change small' }, describe(change)),
     findings && !finding && h('p', { class: 'warning small' }, 'Not compared'),
     seen && loaded(load, (data) => data && [
+      h(Outliers, data),
       h(Graph, {
-        label: `Graph of ${title}`, range: data.range, grid: data.grid, lines: data.lines, unit, bands, height: 144,
-        hourlyUntil: data.hourlyUntil, onZoom: setRange, onZoomOut: () => zoomOut(range),
+        label: `Graph of ${title}`, range: data.range, grid: data.grid, lines: data.lines, unit: data.plan.unit, bands,
+        height: 144, hourlyUntil: data.hourlyUntil, onZoom: setRange, onZoomOut: () => zoomOut(range),
       }),
       data.lines.length > 0 ? h(Legend, data)
         : h('p', { class: 'muted small' }, 'No value in this range.'),
-      data.truncated && h('p', { class: 'muted small' }, `The ${COLOURS} highest lines. Explore has the others.`),
+      data.truncated
+        && h('p', { class: 'muted small' }, `The ${COLOURS} lines that differ most. Explore has the others.`),
       data.warnings.map((warning) => h('p', { class: 'warning small' }, warning)),
     ]),
     labels.error && !load.error && h(Failure, { error: labels.error, onRetry: labels.reload }),

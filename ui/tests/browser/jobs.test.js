@@ -1,30 +1,21 @@
 /** The first screen and the grid of graphs, with a real node exporter and with jobs that are written remotely. */
 
 import assert from 'node:assert/strict';
-import { spawn } from 'node:child_process';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { after } from 'node:test';
-import { checkScreen, DESKTOP, findProgram, HOSTILE, PHONE, settled, suite } from '../support/browser.js';
+import { checkScreen, DESKTOP, HOSTILE, PHONE, settled, suite } from '../support/browser.js';
 import { ALERT_START, CHANGED, fleet } from '../support/fleet.js';
+import { legend, startExporter, tile } from '../support/hosts.js';
 import { evaluateOnce, steady } from '../support/incident.js';
-import { eventually, freeAddresses, samples } from '../support/node.js';
+import { eventually, samples } from '../support/node.js';
 
 /** @typedef {import('playwright-core').Page} Page */
 
-const [host] = await freeAddresses();
-const collectors = ['disable-defaults', 'cpu', 'meminfo', 'filesystem', 'diskstats', 'netdev', 'loadavg'];
-const exporter = spawn(findProgram('prometheus-node-exporter'), [
-  `--web.listen-address=${host}`, ...collectors.map((name) => `--collector.${name}`),
-  // A container may have no other file system than its overlay, and no other interface than loopback.
-  '--collector.filesystem.fs-types-exclude=^$', '--collector.netdev.device-exclude=^$',
-], { stdio: 'ignore' });
+const host = await startExporter();
 const directory = mkdtempSync(join(tmpdir(), 'metrolith-ui-jobs-'));
-after(() => {
-  exporter.kill();
-  rmSync(directory, { recursive: true });
-});
+after(() => rmSync(directory, { recursive: true }));
 const alertmanager = { config_file: join(directory, 'alertmanager.yml') };
 writeFileSync(alertmanager.config_file, JSON.stringify({ route: { receiver: 'none' }, receivers: [{ name: 'none' }] }));
 
@@ -41,17 +32,6 @@ const { node, pageTest } = suite(async (node) => {
     overrides: { limited: { max_fetched_series_per_query: 150 } },
   },
 });
-
-/** @param {Page} page @param {string} name */
-const tile = (page, name) => page.getByRole('article', { name, exact: true });
-
-/** The entries of a graph's legend, once it is drawn. @param {Page} page @param {string} name */
-async function legend(page, name) {
-  await tile(page, name).scrollIntoViewIfNeeded();
-  await tile(page, name).getByRole('listitem').first().waitFor();
-  await settled(page);
-  return (await tile(page, name).getByRole('listitem').allInnerTexts()).map((text) => text.replace(/\s+/g, ' '));
-}
 
 /** @param {Page} page */
 async function titles(page) {
@@ -112,8 +92,8 @@ for (const count of [3, 50]) {
     assert.deepEqual((await titles(page)).slice(0, 2), ['probe_success', 'probe_http_status_code']);
     const codes = await legend(page, 'probe_http_status_code');
     assert.deepEqual(codes, count === 3 ? ['site-1 503', 'site-0 200', 'site-2 200']
-      : ['highest (site-1) 503', 'lowest 200']);
-    assert.match((await legend(page, 'probe_ssl_earliest_cert_expiry')).join(), /site-1\)? 3(\.01)? d$/);
+      : ['site-1 503', 'highest 503', 'lowest 200']);
+    assert.match((await legend(page, 'probe_ssl_earliest_cert_expiry')).join(), /site-1 3(\.01)? d/);
     await checkScreen(page, `probes ${count}`);
   });
 }
@@ -146,12 +126,94 @@ pageTest('a new job shows its first sample, and its graphs fill by themselves', 
 
 pageTest('a link to a job waits for its first sample, and then follows it', async (page) => {
   await page.goto('jobs?t=awaited&match=job="new"');
-  await page.getByText('No metric matches').waitFor();
+  await page.getByText('Waiting for the first sample').waitFor();
   for (const value of [1, 900]) {
     const now = samples(1, () => value, { end: Date.now() / 1000 - 0.001 });
     await node.write([{ labels: { __name__: 'depth', job: 'new' }, samples: now }], 'awaited');
     await tile(page, 'depth').getByRole('listitem').getByText(String(value)).waitFor();
   }
+});
+
+pageTest('a link with a range waits for the first sample too, and outlasts a failure', async (page) => {
+  await page.clock.install();
+  await page.goto('jobs?t=patient&match=job="new"&from=now-15m');
+  await page.getByText('Waiting for the first sample').waitFor();
+  const pass = (/** @type {import('playwright-core').Locator} */ shown) => eventually('the page has asked again',
+    () => page.clock.fastForward(1000).then(() => shown.isVisible()));
+  await page.route('**/search/metric_names?*', (route) => route.fulfill({ status: 503, body: 'not ready' }));
+  await pass(page.getByText('not ready'));
+  await node.write([steady('depth', { job: 'new' }, 7)], 'patient');
+  await page.unroute('**/search/metric_names?*');
+  await pass(tile(page, 'depth'));
+}, { allow: [/status of 503/] });
+
+pageTest('a target that goes down loses its tick, although the graphs are not refreshed', async (page) => {
+  const write = (/** @type {number} */ value, /** @type {number} */ age) => node.write([{
+    labels: { __name__: 'up', job: 'api', instance: 'api-1' }, samples: [[Date.now() / 1000 - age, value]],
+  }], 'watched');
+  await write(1, 60);
+  await page.clock.install();
+  await page.goto('jobs?t=watched&match=job="api"&from=now-1h');
+  await page.getByRole('link', { name: 'up api-1' }).waitFor();
+  await write(0, 30);
+  await page.clock.fastForward(15_000);
+  await page.getByRole('link', { name: 'down api-1' }).waitFor();
+});
+
+pageTest('a target that has gone quiet is missing, unlike one that was removed', async (page) => {
+  const up = (/** @type {string} */ instance, value = 1) => steady('up', { job: 'hosts', instance }, value);
+  const past = samples(30, () => 1, { end: Date.now() / 1000 - 600 });
+  await node.write([
+    up('fine'), up('failing', 0), { ...up('quiet'), samples: past },
+    { ...up('removed'), samples: [...past, [Date.now() / 1000 - 540, 'stale']] },
+  ], 'pushed');
+  await page.goto('?t=pushed');
+  assert.deepEqual(await jobs(page), ['hosts: 1 of 3 targets down, 1 missing']);
+  await page.goto('jobs?t=pushed&match=job="hosts"&from=now-5m');
+  await page.getByRole('link', { name: 'missing quiet' }).waitFor();
+  assert.equal(await page.getByRole('link', { name: 'missing removed' }).count(), 0);
+});
+
+pageTest('a guessed unit never hides the value', async (page) => {
+  const start = Math.floor(Date.now() / 1000) - 3 * 86_400 - 1000;
+  const values = {
+    application_started_time_seconds: 4.2, backup_last_run_time_seconds: 95.5, app_uptime_ms: 1.5e9,
+    process_runtime_go_mem_heap_alloc: 1.5e9, process_start_time_seconds: start,
+  };
+  await node.write(Object.entries(values).map(([name, value]) => steady(name, { job: 'app' }, value)), 'units');
+  await page.goto('jobs?t=units&match=job="app"');
+  const shown = [];
+  for (const name of Object.keys(values)) shown.push(...await legend(page, name));
+  assert.deepEqual(shown, ['last 4.2', 'last 95.5', 'last 1.5 G', 'last 1.5 G', 'last 3.01 d']);
+  await tile(page, 'process_start_time_seconds').getByRole('button', { name: 'Value' }).click();
+  await page.reload();
+  assert.deepEqual(await legend(page, 'process_start_time_seconds'), [`last ${start.toLocaleString('en-US')}`]);
+});
+
+pageTest('a disk is as full as df says', async (page) => {
+  await node.write(Object.entries({ size: 1000, free: 910, avail: 270 }).map(([name, value]) =>
+    steady(`node_filesystem_${name}_bytes`, { job: 'node', mountpoint: '/' }, value)), 'reserved');
+  await page.goto('jobs?t=reserved&match=job="node"');
+  assert.deepEqual(await legend(page, 'Disk space'), ['/ 25 %']);
+});
+
+pageTest('a long name is shown whole', async (page) => {
+  const pods = ['x7k2p', 'm9q4z'].map((end) => `payments-checkout-reconciliation-worker-canary-7d9f8b6c54-${end}`);
+  await node.write(pods.map((instance) => steady('up', { job: 'pods', instance }, 1)), 'long');
+  await page.goto('jobs?t=long&match=job="pods"');
+  await legend(page, 'up');
+  const isWhole = await page.getByText(pods[0]).evaluateAll((names) =>
+    names.map((name) => name.scrollWidth <= name.clientWidth && name.getBoundingClientRect().right <= innerWidth));
+  assert.deepEqual(isWhole, [true, true]);
+}, { viewport: PHONE });
+
+pageTest('the lines of one target are named by the labels that differ', async (page) => {
+  const depths = [10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 0, 900];
+  await node.write(depths.map((depth) => steady('depth', { job: 'mq', instance: 'mq-1', queue: `q${depth}` }, depth)),
+    'queues');
+  await page.goto('jobs?t=queues&match=job="mq"');
+  const lines = await legend(page, 'depth');
+  assert.deepEqual([lines[0], lines.at(-1)], ['q900 900', 'q0 0']);
 });
 
 pageTest('a new target of an old job leaves the range alone', async (page) => {
@@ -238,12 +300,12 @@ pageTest('the alert of a rule that names no job asks for one', async (page) => {
 
 pageTest('one click breaks a large job down, the link keeps that, and another opens Explore', async (page) => {
   await page.goto('jobs?match=job="workers"');
-  assert.deepEqual(await legend(page, 'backlog'), ['highest (worker-149) 149', 'mean 74.5', 'lowest (worker-0) 0']);
-  assert.equal(await page.getByRole('group', { name: 'Targets' }).getByRole('link').first().innerText(), 'worker-77');
+  assert.deepEqual(await legend(page, 'backlog'), ['highest 149', 'mean 74.5', 'lowest 0']);
+  assert.match(await page.getByRole('group', { name: 'Targets' }).getByRole('link').first().innerText(), /worker-77/);
   await tile(page, 'backlog').getByRole('button', { name: 'instance' }).click();
-  await page.getByText('The 8 highest lines').waitFor();
+  await page.getByText('The 8 lines that differ most').waitFor();
   await page.reload();
-  assert.deepEqual(await legend(page, 'backlog'), [9, 8, 7, 6, 5, 4, 3, 2].map((n) => `worker-14${n} 14${n}`));
+  assert.deepEqual(await legend(page, 'backlog'), [149, 148, 147, 146, 3, 2, 1, 0].map((n) => `worker-${n} ${n}`));
   await page.getByRole('button', { name: '150 targets' }).click();
   await page.getByLabel('Search targets').fill('-99');
   await page.getByRole('link', { name: 'worker-99' }).click();
@@ -304,7 +366,7 @@ pageTest('a caller whom a gateway restricts gets its own jobs and graphs', async
   await tile(page, 'web_requests_total').getByRole('button', { name: 'code' }).click();
   assert.match((await legend(page, 'web_requests_total')).join(), /^code=200 [\d.]+,code=500 [\d.]+$/);
   await page.goto('jobs?match=job="workers"');
-  await page.getByText('No metric matches').waitFor();
+  await page.getByText('Waiting for the first sample').waitFor();
   assert.deepEqual(await page.locator('.side .item').allInnerTexts(), ['Jobs', 'Explore']);
 }, {
   extraHTTPHeaders: { 'X-Prom-Label-Policy': `anonymous:${encodeURIComponent('{team="payments"}')}` },

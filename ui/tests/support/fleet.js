@@ -18,13 +18,13 @@ export const CHANGED = ['web_pool_idle_connections', 'web_request_duration_secon
 let seed = 1;
 
 /** Between 0 and 1, and the same in every run. */
-function random() {
+export function random() {
   seed = (seed * 48_271) % 2_147_483_647;
   return seed / 2_147_483_647;
 }
 
 /** @param {(minute: number) => number} increase */
-function cumulative(increase, sum = 0) {
+export function cumulative(increase, sum = 0) {
   return (/** @type {number} */ minute) => (sum += increase(minute));
 }
 

@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
+import { CLEAR_CHANGE } from '../../jobs/change.js';
 import { Comparison } from '../../jobs/comparison.js';
 import { plansOf } from '../../jobs/plans.js';
 
@@ -51,4 +52,18 @@ test('a graph that always times out does not hold up the others', async () => {
   const { read, missing } = setUp((names) => (names.includes('m3') ? 503 : 200));
   for (let attempt = 0; attempt < 3; attempt += 1) await assert.rejects(read(), /503/);
   assert.deepEqual(missing(), ['m3']);
+});
+
+test('a date is compared as its age, so that a restart is a change', async () => {
+  const comparison = new Comparison();
+  const at = 1.8e9;
+  await comparison.read(plansOf([{ name: 'process_start_time_seconds' }], [], '5m', 1), async (query) => {
+    const values = [-45, -30, 5, 10].map(/** @returns {[number, string]} */ (offset) => {
+      const start = offset < 0 ? at - 86_400 : at;
+      return [at + offset, String(query.includes('time()') ? at + offset - start : start)];
+    });
+    return [{ metric: { graph: '0' }, values }];
+  });
+  const [{ score, unit }] = comparison.score(at, at + 10).findings.values();
+  assert.deepEqual([score > CLEAR_CHANGE, unit], [true, 'seconds']);
 });

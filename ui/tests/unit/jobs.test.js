@@ -5,7 +5,7 @@ import { test } from 'node:test';
 import { splitAtLinks, systemOf } from '../../alerting/model.js';
 import { selector } from '../../core/promql.js';
 import { changeOf, CLEAR_CHANGE } from '../../jobs/change.js';
-import { plansOf, withBucketTypes } from '../../jobs/plans.js';
+import { asMoment, plansOf, withBucketTypes } from '../../jobs/plans.js';
 
 test('each metric gets the query and the unit of its type, or of its name', () => {
   const cases = [
@@ -16,7 +16,7 @@ test('each metric gets the query and the unit of its type, or of its name', () =
     ['e_bytes', undefined, 'bytes', 'max by (quantile) (e_bytes)'],
     ['e_bytes_count', undefined, '/s', 'sum(rate(e_bytes_count[5m]))'],
     ['e_bytes_sum', undefined, 'bytes', 'sum(rate(e_bytes_sum[5m])) / sum(rate(e_bytes_count[5m]))'],
-    ['f_start_time_seconds', 'gauge', 'seconds', 'time() - max(f_start_time_seconds > 0)'],
+    ['f_start_time_seconds', 'gauge', '', 'avg(f_start_time_seconds)'],
     ['node_netstat_Tcp_CurrEstab', 'unknown', '', 'avg(node_netstat_Tcp_CurrEstab)'],
     ['node_vmstat_oom_kill', 'unknown', '/s', 'sum(rate(node_vmstat_oom_kill[5m]))'],
     ['thread_count', undefined, '', 'avg(thread_count)'],
@@ -26,6 +26,26 @@ test('each metric gets the query and the unit of its type, or of its name', () =
   const metrics = [...cases, ['a_bytes_created'], ['ALERTS']].map(([name = '', type]) => ({ name, type }));
   assert.deepEqual(plansOf(metrics, [], '5m', 1).map(({ unit, query }) => [unit, query([])]),
     cases.map((row) => row.slice(2)));
+});
+
+test('only a plausible date is an age', () => {
+  const time = 1.8e9;
+  /** @type {[name: string, value: number, caption?: string][]} */
+  const cases = [
+    ['process_start_time_seconds', time - 600, 'Age'],
+    ['node_textfile_mtime_seconds', time - 600, 'Age'],
+    ['cert_not_after', time + 9e8, 'Time left'],
+    ['application_started_time_seconds', 4.2],
+    ['backup_last_success_timestamp_seconds', 0],
+    ['process_runtime_go_mem_heap_alloc', time - 600],
+    ['uptime', time - 600],
+    ['gc_time_ms', time - 600],
+    ['busy_time', 1.5e9],
+    ['busy_time', 2.5e9],
+  ];
+  for (const [name, value, caption] of cases) {
+    assert.equal(asMoment(plansOf([{ name }], [], '5m', 1)[0], value, time)?.each?.caption, caption, name);
+  }
 });
 
 test('the names decide the type if the metadata is missing or disagrees', () => {
