@@ -114,7 +114,7 @@ export function formatValue(value, unit = '') {
     case 'bytes/s': return scaled(value, 1000, ['B/s', 'kB/s', 'MB/s', 'GB/s', 'TB/s', 'PB/s']);
     case 'seconds': return measuredDuration(value);
     case 'ratio': return `${formatNumber(value * 100)}${SPACE}%`;
-    case 'timestamp': return whole.format(value);
+    case 'timestamp': return Math.abs(value) < 1e6 ? formatNumber(value) : whole.format(value);
     default: return formatNumber(value);
   }
 }

@@ -165,3 +165,7 @@ test('a sentence ends with one full stop', () => {
   assert.deepEqual(['the limit is 12h', 'it failed\n', 'It failed.', 'Is it up?', ''].map(toSentence),
     ['the limit is 12h.', 'it failed.', 'It failed.', 'Is it up?', '']);
 });
+
+test('a value that only has the name of a timestamp keeps its digits', () => {
+  assert.equal(formatValue(4.2, 'timestamp'), '4.2');
+});
