@@ -1215,17 +1215,20 @@ paths:
       tags: [alertmanager]
       operationId: v2_set_silence
       summary: 'Creates a silence, or updates the one with `id`'
-      parameters: *tenant
+      parameters:
+      - *p_tenant
+      - &am_version {name: if_updated_at, in: query, description: 'The `updatedAt` of the silence as the client has seen it. If the silence has changed since, the answer is 409', schema: {$ref: '#/components/schemas/Time'}}
+      - {name: idempotency_key, in: query, description: 'A random text. Requests with the same key create at most one silence; one with other values gets 409', schema: {type: string}}
       requestBody: {required: true, content: {application/json: {schema: {type: object, required: [matchers, startsAt, endsAt, createdBy, comment]}}}}
-      responses: {'200': *am_ok, '400': *am_error, '404': *am_error, '413': *am_error, '415': *am_error, '422': *am_error, '429': *am_error, '503': *am_error, default: {$ref: '#/components/responses/PlainError'}}
+      responses: {'200': *am_ok, '400': *am_error, '404': *am_error, '409': *am_error, '413': *am_error, '415': *am_error, '422': *am_error, '429': *am_error, '503': *am_error, default: {$ref: '#/components/responses/PlainError'}}
   /alertmanager/api/v2/silence/{id}:
     get:
       tags: [alertmanager]
       operationId: v2_silence
       summary: One silence
-      parameters: &am_silence [*p_tenant, {name: id, in: path, required: true, description: Id of a silence, schema: {type: string, format: uuid}}]
+      parameters: [*p_tenant, &am_silence {name: id, in: path, required: true, description: Id of a silence, schema: {type: string, format: uuid}}]
       responses: {'200': *am_ok, '404': {description: No such silence}, '422': *am_error, '503': *am_error, default: {$ref: '#/components/responses/PlainError'}}
-    delete: {tags: [alertmanager], operationId: v2_expire_silence, summary: Expires a silence, parameters: *am_silence, responses: {'200': {description: Expired on a majority}, '404': {description: No such silence}, '422': *am_error, '429': *am_error, '503': *am_error, default: {$ref: '#/components/responses/PlainError'}}}
+    delete: {tags: [alertmanager], operationId: v2_expire_silence, summary: Expires a silence, parameters: [*p_tenant, *am_silence, *am_version], responses: {'200': {description: Expired on a majority}, '400': *am_error, '404': {description: No such silence}, '409': *am_error, '422': *am_error, '429': *am_error, '503': *am_error, default: {$ref: '#/components/responses/PlainError'}}}
   /alertmanager/api/v2/receivers:
     get: {tags: [alertmanager], operationId: v2_receivers, summary: The names and labels of the receivers, parameters: [*p_tenant, *am_receivers], responses: *am_read}
   /alertmanager/api/v2/receivers/test:

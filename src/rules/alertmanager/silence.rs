@@ -149,11 +149,22 @@ impl Silence {
         SilenceChange { changed: old.and_then(|old| old.expired(now)), created: Some(created) }
     }
 
+    /// Whether this stored silence already is what `new` asks for, as it is when a client repeats a request.
+    pub fn fulfils(&self, new: &Self) -> bool {
+        // Storing a silence moves a start in the past to that moment.
+        let start = |silence: &Self| silence.starts_at.max(self.updated_at);
+        self.matchers == new.matchers
+            && (start(self), self.ends_at) == (start(new), new.ends_at)
+            && (&self.created_by, &self.comment, &self.annotations) == (&new.created_by, &new.comment, &new.annotations)
+    }
+
     fn can_become(&self, new: &Self, now: i64) -> bool {
         let second = |ms: i64| ms.div_euclid(1000);
         self.matchers == new.matchers
             && match self.state(now) {
                 SilenceState::Pending => new.starts_at >= now,
+                // An acknowledgement covers the alerts that fire at its start, so it must start with this change.
+                SilenceState::Active if new.is_acknowledgement() && !self.is_acknowledgement() => false,
                 SilenceState::Active => second(new.starts_at) == second(self.starts_at) && new.ends_at >= now,
                 SilenceState::Expired => false,
             }
@@ -169,6 +180,10 @@ impl Silence {
 pub struct PostedSilence {
     /// The silence to update.
     pub id: Option<SilenceId>,
+    /// The version of that silence which the client has seen.
+    pub if_updated_at: Option<i64>,
+    /// Requests with the same key create at most one silence.
+    pub idempotency_key: Option<String>,
     pub matchers: Vec<SilenceMatcher>,
     pub starts_at: Option<i64>,
     pub ends_at: Option<i64>,

@@ -1,6 +1,7 @@
 //! The built-in Alertmanager: API v2, tenants and roles, and the routes of the web UI.
 
 mod exchanges;
+mod silence_changes;
 
 use std::path::Path;
 use std::time::Duration;

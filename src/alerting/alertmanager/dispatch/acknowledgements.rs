@@ -74,7 +74,7 @@ async fn check(context: &Context, tenant: &TenantId, mut watched: Watched) -> Wa
     let log = |error: &_| tracing::error!(%tenant, %error, "cannot check the acknowledgements");
     let (ended, watched) = searched.inspect_err(log).unwrap_or_default();
     for id in ended {
-        if let Err(error) = context.service.expire_silence(tenant, id).await {
+        if let Err(error) = context.service.expire_silence(tenant, id, None).await {
             tracing::debug!(%tenant, %error, "cannot end an acknowledgement, trying again");
         }
     }

@@ -24,3 +24,4 @@ pub use compiled::Compiled;
 pub use handle::Service;
 pub use metrics::Metrics;
 pub use objects::{Basis, Offer};
+pub use silences::SilenceConflict;

@@ -66,6 +66,7 @@ pub(super) fn silence(body: &[u8]) -> Result<PostedSilence, Failure> {
         annotations: Annotations::from_pairs(annotations.unwrap_or_default()),
         created_by,
         comment,
+        ..PostedSilence::default()
     })
 }
 

@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
 use crate::http::reply::{ApiError, plain_error, write_status};
+use metrolith_alerting::alertmanager::service::SilenceConflict;
 use metrolith_model::error::Error;
 
 /// The codes of go-openapi's validation errors.
@@ -51,6 +52,12 @@ impl Failure {
 impl From<Error> for Failure {
     fn from(e: Error) -> Self {
         Self::new(write_status(e.kind), e.message)
+    }
+}
+
+impl From<SilenceConflict> for Failure {
+    fn from(conflict: SilenceConflict) -> Self {
+        Self::new(StatusCode::CONFLICT, conflict.to_string())
     }
 }
 

@@ -8,8 +8,8 @@
 use axum::Json;
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -29,6 +29,9 @@ use metrolith_model::Selectors;
 use metrolith_model::error::Kind;
 use metrolith_model::labels::Quoted;
 use metrolith_rules::alertmanager::silence::{PostedSilence, Silence, SilenceId, SilenceState};
+
+/// The parameter that makes a change depend on the version of a silence. Upstream has none.
+const IF_UPDATED_AT: &str = "if_updated_at";
 
 /// `GET silences`.
 pub(super) async fn list(context: Context, params: Params) -> Result<Response, Failure> {
@@ -59,7 +62,12 @@ pub(super) fn select(snapshot: &Snapshot, params: &Params) -> Result<Vec<ListedS
 /// `POST silences`.
 pub(super) async fn set(context: Context, request: Parts, body: Body) -> Result<Json<Value>, Failure> {
     let (body, _) = context.json_body(&request.headers, body, SMALL_BODY_BYTES).await?;
-    let mut silence = decode::silence(&body)?;
+    let params = Params::of_url(&request.uri);
+    let mut silence = PostedSilence {
+        if_updated_at: params.time(IF_UPDATED_AT)?,
+        idempotency_key: params.get("idempotency_key").map(str::to_owned),
+        ..decode::silence(&body)?
+    };
     let author = request.extensions.get::<Arc<Caller>>();
     if let Some((caller, user)) = author.zip(user_name(&context.app, &request)) {
         // Any caller can send `ui.user_header`, so the login stands beside that name.
@@ -69,7 +77,7 @@ pub(super) async fn set(context: Context, request: Parts, body: Body) -> Result<
     if let Some(selectors) = &context.team.0 {
         confine(&context, &mut silence, selectors).await?;
     }
-    let id = context.dispatcher.service.set_silence(&context.tenant, silence).await?;
+    let id = context.dispatcher.service.set_silence(&context.tenant, silence).await??;
     audit::note("silence", id);
     Ok(Json(json!({"silenceID": id.to_string()})))
 }
@@ -114,13 +122,15 @@ pub(super) async fn one(context: Context, Path(id): Path<String>) -> Result<Resp
 }
 
 /// `DELETE silence/{id}`.
-pub(super) async fn expire(context: Context, Path(id): Path<String>) -> Result<StatusCode, Failure> {
+pub(super) async fn expire(context: Context, Path(id): Path<String>, uri: Uri) -> Result<StatusCode, Failure> {
     let id = parse_id(&id)?;
     if context.team.is_restricted() && find(&context, id).await?.is_none() {
         return Ok(StatusCode::NOT_FOUND);
     }
-    match context.dispatcher.service.expire_silence(&context.tenant, id).await {
-        Ok(()) => Ok(StatusCode::OK),
+    let seen = Params::of_url(&uri).time(IF_UPDATED_AT)?;
+    match context.dispatcher.service.expire_silence(&context.tenant, id, seen).await {
+        Ok(Ok(_)) => Ok(StatusCode::OK),
+        Ok(Err(conflict)) => Err(conflict.into()),
         Err(e) if e.kind == Kind::NotFound => Ok(StatusCode::NOT_FOUND),
         Err(e) => Err(e.into()),
     }
