@@ -11,7 +11,7 @@ const PROBES: [&str; 6] =
     ["/-/healthy", "/-/ready", "/health", "/ready", "/alertmanager/-/healthy", "/alertmanager/-/ready"];
 
 /// The paths, besides the web UI's, that serve a caller whichever tenant it names. They tell of no tenant.
-const SHARED: [&str; 14] = [
+const SHARED: [&str; 15] = [
     "/",
     "/runbook",
     "/ping",
@@ -21,6 +21,7 @@ const SHARED: [&str; 14] = [
     "/api/v1/features",
     "/api/v1/format_query",
     "/api/v1/parse_query",
+    "/api/v1/alerting/parse_fields",
     "/api/v1/notifications",
     "/api/v1/openapi.yaml",
     "/api/v1/status/buildinfo",

@@ -245,3 +245,34 @@ async fn the_log_of_a_rule_omits_another_rule_of_its_name() {
     assert_eq!(node.data_of("alerting/log", &[("alert", "Busy")]).await["events"].as_array().unwrap().len(), 4);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_fields_of_a_rule_are_read_as_in_a_rule_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    let parse = async |name, text| node.post_form("alerting/parse_fields", &[(name, text)]).await.json()["data"].take();
+    for (text, labels) in [
+        ("", json!({})),
+        ("team: db ", json!({"team": "db"})),
+        ("    team:     db  # not ops\n    severity: 1\n", json!({"team": "db", "severity": "1"})),
+        ("a: |\n  one\n  two\nb: '{{ $value }}'", json!({"a": "one\ntwo\n", "b": "{{ $value }}"})),
+    ] {
+        assert_eq!(parse("labels", text).await, json!({"labels": labels, "annotations": {}, "errors": {}}), "{text}");
+    }
+    for (name, text, reason) in [
+        ("labels", "severity: page\n  team: db", "line 2"),
+        ("labels", "  severity: page\nteam: db", "same indentation"),
+        ("labels", "team: db\n---\nseverity: page", "more than one"),
+        ("labels", "team=db", "line 1: expected keys and values"),
+        ("labels", "labels:\n  team: db", "expected a string"),
+        ("labels", "team: db\nteam: ops", "line 2: this key is already set"),
+        ("labels", "team: “db”", "curly quotes"),
+        ("annotations", "summary: {{ $labels.job }} is down", "Quote a value that starts with {{"),
+        ("for", "30s5m", r#""30s5m" is not a duration"#),
+        ("interval", "5", "is not a duration"),
+    ] {
+        let errors = &parse(name, text).await["errors"];
+        assert!(errors[name].as_str().is_some_and(|error| error.contains(reason)), "{text}: {errors}");
+    }
+    node.stop().await;
+}

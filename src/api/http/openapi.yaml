@@ -815,6 +815,23 @@ paths:
       responses: *object_replies
   /api/v1/alerting/groups:
     get: {tags: [rules], operationId: rule_group_list, summary: 'One page of the groups that have matching rules, with their schedule and node', parameters: *rule_filters, responses: *object_replies}
+  /api/v1/alerting/parse_fields:
+    post:
+      tags: [rules]
+      operationId: parse_rule_fields
+      summary: 'Reads fields of a rule as a rule file has them. Returns `labels` and `annotations` as objects, and in `errors` the reason for each invalid field'
+      requestBody:
+        content:
+          application/x-www-form-urlencoded:
+            schema:
+              type: object
+              properties:
+                labels: {type: string, description: A YAML mapping}
+                annotations: {type: string, description: A YAML mapping}
+                for: {type: string, description: A duration}
+                keep_firing_for: {type: string, description: A duration}
+                interval: {type: string, description: A duration}
+      responses: *object_replies
   /api/v1/alerting/try:
     get:
       tags: [rules]

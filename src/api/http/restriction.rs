@@ -38,7 +38,7 @@ const POLICY_HEADER: &str = "x-prom-label-policy";
 const PARAMETERS: [&str; 3] = ["extra_label", "extra_filters[]", "extra_filters"];
 const MAX_EXTRA_LABELS: usize = 64;
 /// The routes that apply a filter, or tell nothing of any series.
-const ROUTES: [&str; 21] = [
+const ROUTES: [&str; 22] = [
     "/query",
     "/query_range",
     "/query_exemplars",
@@ -56,6 +56,7 @@ const ROUTES: [&str; 21] = [
     "/graph",
     "/format_query",
     "/parse_query",
+    "/alerting/parse_fields",
     "/features",
     "/openapi.yaml",
     "/status/buildinfo",

@@ -6,6 +6,7 @@ mod alert_list;
 mod alert_log;
 mod alert_trial;
 pub(super) mod backfills;
+mod rule_fields;
 mod rule_list;
 pub(super) mod rule_view;
 pub(super) mod ruler;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::middleware::from_fn_with_state;
-use axum::routing::{delete, get};
+use axum::routing::{delete, get, post};
 
 use super::app::App;
 use super::handler::boxed;
@@ -32,6 +33,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/alerting/instances", get(boxed(alert_list::instances)))
         .route("/alerting/rules", get(boxed(rule_list::rules)))
         .route("/alerting/groups", get(boxed(rule_list::groups)))
+        .route("/alerting/parse_fields", post(boxed(rule_fields::parse_fields)))
         .route("/alerting/try", get(boxed(alert_trial::try_rule)).post(boxed(alert_trial::try_rule)))
 }
 
