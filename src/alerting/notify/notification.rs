@@ -177,11 +177,23 @@ pub(super) fn with_checked_tenant(labels: &Labels, tenant: &TenantId, definition
     if named.is_empty() || is_read { labels.clone() } else { labels.with_tenant_label_renamed().build() }
 }
 
-/// The link of a notification, in the form of Prometheus. A browser sends no tenant, so the link names it for the page.
-pub(super) fn generator_url(external_url: &str, expr: &str, tenant: &TenantId) -> String {
+/// The link of a notification. It begins as that of Prometheus, which other programs parse. A browser sends no tenant,
+/// so the link names it for the page. It names the alert by its labels and the time at which it fired, because those
+/// also find it in `ALERTS` after it has ended or its rule has changed.
+pub(super) fn generator_url(
+    external_url: &str,
+    expr: &str,
+    tenant: &TenantId,
+    labels: &Labels,
+    fired_at: i64,
+) -> String {
     let encode = |text| percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC);
-    let url = format!("{external_url}/graph?g0.expr={}&g0.tab=1", encode(expr));
-    if *tenant == TenantId::anonymous() { url } else { format!("{url}&t={}", encode(tenant.as_str())) }
+    let mut url = format!("{external_url}/graph?g0.expr={}&g0.tab=1", encode(expr));
+    if *tenant != TenantId::anonymous() {
+        url = format!("{url}&t={}", encode(tenant.as_str()));
+    }
+    url.extend(labels.iter().map(|(name, value)| format!("&l.{}={}", encode(name), encode(value))));
+    format!("{url}&fired={fired_at}")
 }
 
 #[cfg(test)]
@@ -232,10 +244,11 @@ mod tests {
     }
 
     #[test]
-    fn a_link_names_its_tenant_unless_that_is_the_default() {
-        let link = |tenant| generator_url("http://m", "a+1", &TenantId::new(tenant).unwrap());
-        assert_eq!(link("anonymous"), "http://m/graph?g0.expr=a%2B1&g0.tab=1");
-        assert_eq!(link("team-a"), "http://m/graph?g0.expr=a%2B1&g0.tab=1&t=team%2Da");
+    fn a_link_names_its_alert_and_a_tenant_other_than_the_default() {
+        let labels = Labels::from_pairs([("job", "a&b")]);
+        let link = |tenant| generator_url("http://m", "a+1", &TenantId::new(tenant).unwrap(), &labels, 5);
+        assert_eq!(link("anonymous"), "http://m/graph?g0.expr=a%2B1&g0.tab=1&l.job=a%26b&fired=5");
+        assert_eq!(link("team-a"), "http://m/graph?g0.expr=a%2B1&g0.tab=1&t=team%2Da&l.job=a%26b&fired=5");
     }
 
     #[test]

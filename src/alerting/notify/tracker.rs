@@ -149,7 +149,8 @@ impl TrackedGroup {
         let (state, definition, tenant) = (self.group.rules.get(rule)?, &self.group.definition, &self.key.tenant);
         let alert = state.alerts.get(labels)?;
         let key = AlertKey::Rule { group: Arc::clone(&self.key), rule, labels: labels.clone() };
-        let link = generator_url(external_url, &definition.group.rules[rule].expr, tenant);
+        let fired_at = alert.times.fired_at?;
+        let link = generator_url(external_url, &definition.group.rules[rule].expr, tenant, labels, fired_at);
         let templates = Templates {
             tenant: tenant.clone(),
             definition: Arc::clone(definition),
@@ -163,7 +164,7 @@ impl TrackedGroup {
             is_inherited: alert.times.resolved_at.is_some_and(|at| at <= self.inherited_until),
             is_prolonged: is_prolonged(alert, self.decided_until),
             templates: Some(templates),
-            ..Notification::new(key, with_checked_tenant(labels, tenant, definition), alert.times.fired_at?, link)
+            ..Notification::new(key, with_checked_tenant(labels, tenant, definition), fired_at, link)
         })
     }
 }

@@ -773,16 +773,18 @@ paths:
         - {name: 'match[]', in: query, description: Filter state changes by a selector, schema: {type: array, items: {type: string}}}
         - {name: severity, in: query, description: Filter state changes by the class of their severity, schema: {type: array, items: {enum: [critical, warning, info]}}}
         - {name: search, in: query, description: Filter state changes by text in a label value, schema: {type: string}}
+        - &p_grouped_as {name: grouped_as, in: query, description: '`name=value`: only the alerts that a list with `by=name` has under this value', schema: {type: string}}
         - {name: limit, in: query, description: Maximum number of events, schema: {type: integer, default: 100}}
       responses: *object_replies
   /api/v1/alerting/alerts:
     get:
       tags: [rules]
       operationId: alerts_by_rule
-      summary: 'One page of the rules that have matching alerts, most urgent first; `counts` ignores `state` and `severity`'
+      summary: 'One page of the rules that have matching alerts, most urgent first; `counts` ignores `state` and `severity`; `seriesMatchers` has each `match[]` as it applies to the series `ALERTS`, which lack the external labels'
       parameters:
       - *p_tenant
-      - &p_alert_match {name: 'match[]', in: query, description: A selector for the labels of alerts; an alert must match any one, schema: {type: array, items: {type: string}}}
+      - &p_alert_match {name: 'match[]', in: query, description: 'A selector for the labels of alerts, including the `external_labels` that they lack; an alert must match any one', schema: {type: array, items: {type: string}}}
+      - *p_grouped_as
       - &p_alert_state {name: state, in: query, description: '`inactive` alerts were resolved in the last 15 minutes', schema: {type: array, items: {enum: [firing, pending, inactive]}, default: [firing, pending]}}
       - &p_alert_severity {name: severity, in: query, description: 'The class of the `severity` label: `critical` (also page, error, emergency, fatal, p0, p1), `warning` (also warn, p2, p3) or `info` (all others)', schema: {type: array, items: {enum: [critical, warning, info]}}}
       - &p_alert_search {name: search, in: query, description: 'Text in a label value, in any case', schema: {type: string}}
@@ -794,7 +796,7 @@ paths:
       - {name: by, in: query, description: 'A label. Each group then holds the alerts of one rule with one `value` of it, and groups of one value are consecutive', schema: {type: string}}
       responses: *object_replies
   /api/v1/alerting/instances:
-    get: {tags: [rules], operationId: alert_instances, summary: 'One page of the matching alerts, most urgent first, and the labels that all of them share', parameters: [*p_tenant, *p_alert_match, *p_alert_state, *p_alert_severity, *p_alert_search, *p_alertmanager, *p_alert_fingerprint, *p_rule, *p_offset, *p_page], responses: *object_replies}
+    get: {tags: [rules], operationId: alert_instances, summary: 'One page of the matching alerts, most urgent first, and the labels that all of them share', parameters: [*p_tenant, *p_alert_match, *p_grouped_as, *p_alert_state, *p_alert_severity, *p_alert_search, *p_alertmanager, *p_alert_fingerprint, *p_rule, *p_offset, *p_page], responses: *object_replies}
   /api/v1/alerting/rules:
     get:
       tags: [rules]

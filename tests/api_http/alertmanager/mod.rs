@@ -1,6 +1,7 @@
 //! The built-in Alertmanager: API v2, tenants and roles, and the routes of the web UI.
 
 mod exchanges;
+mod rule_alerts;
 mod silence_changes;
 
 use std::path::Path;
@@ -191,7 +192,9 @@ async fn a_story_says_what_mutes_an_alert_and_what_its_receiver_answered() {
     wait_for(&node, r#"story?labels={"alertname":"Muted"}"#, |story| story["onceSilencedBy"][0]["id"] == id).await;
     let test = send(&node, "root", "POST", TEST, &json!({"receiver": "pager"})).await.json();
     assert!(test["integrations"][0]["ok"] == true && test["integrations"][1]["ok"] == false, "{test}");
-    for (link, page) in [("/alertmanager", "/ui/"), ("/prometheus/alertmanager/t/a/", "/prometheus/ui/?t=a")] {
+    for (link, page) in
+        [("/alertmanager", "/ui/alerts"), ("/prometheus/alertmanager/t/a/", "/prometheus/ui/alerts?t=a")]
+    {
         let reply = node.client.get(format!("{}{link}", node.url)).header("Accept", "text/html").send().await.unwrap();
         assert_eq!(reply.url().as_str(), format!("{}{page}", node.url));
     }

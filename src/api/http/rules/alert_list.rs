@@ -28,12 +28,14 @@ use crate::http::team::Team;
 use crate::http::tenant::Tenant;
 use metrolith_alerting::replicated::log::{AlertEvent, Delivery, fingerprint};
 use metrolith_alerting::replicated::state::{Alert, RuleGroup};
+use metrolith_model::labels::Quoted;
 use metrolith_model::time::format_timestamp;
-use metrolith_model::{Labels, Matcher};
+use metrolith_model::{Labels, MatchOp, Matcher};
 use metrolith_rules::alert::AlertState;
 use metrolith_rules::compiled::CompiledRule;
 
-const PARAMETERS: [&str; 7] = ["match[]", "state", "severity", "search", "rule", "fingerprint", "alertmanager"];
+const PARAMETERS: [&str; 8] =
+    ["match[]", "grouped_as", "state", "severity", "search", "rule", "fingerprint", "alertmanager"];
 
 /// The class of an alert's `severity` label, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,6 +94,10 @@ struct AlertView<'a> {
 
 pub(super) struct AlertFilter {
     selectors: Vec<Vec<Matcher>>,
+    /// The selectors see these in place of the labels that an alert lacks, as routes and silences do.
+    external_labels: Labels,
+    /// The value of the label by which a list is grouped. It is the alert's own, never an external one.
+    grouped_as: Option<Matcher>,
     search: TextSearch,
     rule: Option<u64>,
     fingerprint: Option<u64>,
@@ -100,10 +106,16 @@ pub(super) struct AlertFilter {
 }
 
 impl AlertFilter {
-    pub(super) fn of(params: &Params) -> Result<Self, ApiError> {
+    pub(super) fn of(app: &App, params: &Params) -> Result<Self, ApiError> {
+        let grouped_as = params.get("grouped_as").map(|text| match text.split_once('=') {
+            Some((name, value)) => Ok(Matcher::equal(name, value)),
+            None => Err(ApiError::parameter("grouped_as", format!("expected name=value, got {}", Quoted(text)))),
+        });
         let states = choices(params, "state", &["firing", "pending", "inactive"])?;
         Ok(Self {
             selectors: params.label_filters().map_err(|e| ApiError::parameter("match[]", e))?,
+            external_labels: Labels::from_pairs(&app.config.reloaded().config.external_labels),
+            grouped_as: grouped_as.transpose()?,
             search: TextSearch::of(params),
             rule: parse_id(params, "rule")?,
             fingerprint: parse_id(params, "fingerprint")?,
@@ -112,23 +124,46 @@ impl AlertFilter {
         })
     }
 
-    fn counts(&self, labels: &Labels) -> bool {
-        let matches = |selector: &Vec<Matcher>| selector.iter().all(|m| m.matches(labels.get(&m.name)));
+    /// `is_local` says that a rule of this cluster made the alert. No other alert gets our external labels.
+    fn counts(&self, labels: &Labels, is_local: bool) -> bool {
+        let accepts = |matcher: &Matcher| match labels.get(&matcher.name) {
+            "" if is_local => matcher.matches(self.external_labels.get(&matcher.name)),
+            own => matcher.matches(own),
+        };
+        let matches = |selector: &Vec<Matcher>| selector.iter().all(accepts);
         self.fingerprint.is_none_or(|wanted| wanted == fingerprint(labels))
+            && self.grouped_as.as_ref().is_none_or(|group| group.matches(labels.get(&group.name)))
             && (self.selectors.is_empty() || self.selectors.iter().any(matches))
             && self.search.matches(labels.iter().map(|(_, value)| value))
     }
 
     /// Whether an alert passes all filters that depend only on its labels.
-    pub(super) fn passes(&self, labels: &Labels) -> bool {
-        self.counts(labels) && is_chosen(&self.severities, Severity::of(labels).as_str())
+    pub(super) fn passes(&self, labels: &Labels, is_local: bool) -> bool {
+        self.counts(labels, is_local) && is_chosen(&self.severities, Severity::of(labels).as_str())
+    }
+
+    /// The matchers that select the same alerts as `matcher` among the series `ALERTS`, which lack the external labels.
+    fn for_series(&self, matcher: &Matcher) -> Vec<Value> {
+        let describe = |op: MatchOp, value: &str| json!({"name": &*matcher.name, "op": op.as_str(), "value": value});
+        let unchanged = describe(matcher.op, &matcher.value);
+        match (matcher.matches(self.external_labels.get(&matcher.name)), matcher.matches(""), matcher.op) {
+            (true, true, _) | (false, false, _) => vec![unchanged],
+            (false, true, _) => vec![unchanged, describe(MatchOp::NotEqual, "")],
+            (true, false, MatchOp::Equal) => {
+                vec![describe(MatchOp::Regex, &format!("{}|", regex::escape(&matcher.value)))]
+            }
+            (true, false, MatchOp::Regex) => vec![describe(MatchOp::Regex, &format!("(?:{})|", matcher.value))],
+            // A negation cannot be widened by the empty value, so the history may show further alerts.
+            (true, false, MatchOp::NotEqual | MatchOp::NotRegex) => Vec::new(),
+        }
     }
 
     /// Returns the counts, and the listed alerts by urgency.
     fn apply<'a>(&self, rules: &'a [RuleView<'a>]) -> (StateCounts<SeverityCounts>, Vec<AlertView<'a>>) {
         let (mut counts, mut listed) = (StateCounts::<SeverityCounts>::default(), Vec::new());
         for rule in rules.iter().filter(|rule| self.rule.is_none_or(|wanted| wanted == rule.id)) {
-            for (labels, alert) in rule.state.alerts.iter().filter(|(labels, _)| self.counts(labels)) {
+            let is_local = rule.reported.is_none();
+            for (labels, alert) in rule.state.alerts.iter().filter(|(labels, _)| self.counts(labels, is_local)) {
                 let (state, severity) = (alert.times.state(), Severity::of(labels));
                 counts.get_mut(state).add(severity);
                 if is_chosen(&self.states, state.as_str()) && is_chosen(&self.severities, severity.as_str()) {
@@ -161,10 +196,10 @@ async fn overview(
 
 /// Counts the muted alerts among `listed`, and lists the first firing alerts that no rule has.
 fn describe_overview(overview: &Overview, filter: &AlertFilter, listed: &[AlertView<'_>], limit: usize) -> Value {
-    let mut others = Vec::from_iter(overview.others().filter(|(labels, ..)| filter.counts(labels)));
+    let mut others = Vec::from_iter(overview.others().filter(|(labels, ..)| filter.counts(labels, false)));
     let mut counts = SeverityCounts::default();
     others.iter().for_each(|(labels, ..)| counts.add(Severity::of(labels)));
-    others.retain(|(labels, ..)| filter.passes(labels));
+    others.retain(|(labels, ..)| filter.passes(labels, false));
     others.sort_by_cached_key(|(labels, is_muted, _)| (*is_muted, Severity::of(labels)));
     json!({
         "error": overview.error,
@@ -193,7 +228,7 @@ pub(super) async fn by_rule(
     context: Result<Context, ApiError>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (page, filter) = (Page::of(&params, &[&PARAMETERS[..], &["by"]].concat())?, AlertFilter::of(&params)?);
+    let (page, filter) = (Page::of(&params, &[&PARAMETERS[..], &["by"]].concat())?, AlertFilter::of(&app, &params)?);
     let (rule_groups, job) = shown_groups(&app, (&reader, &tenant, &team), |_, _| true).await?;
     let rules = alerting_rules(&rule_groups);
     let (counts, alerts) = filter.apply(&rules);
@@ -220,10 +255,16 @@ pub(super) async fn by_rule(
         "failing": rules.iter().filter(|rule| rule.state.error.is_some()).count(),
         "lastEvaluation": rules.iter().filter_map(|rule| rule.state.evaluated_at).max().map(format_timestamp),
     });
-    Ok(success_of(
-        &json!({"total": all.len(), "counts": counts, "rules": summary, "groups": groups, "alertmanager": others}),
-        job,
-    ))
+    let for_series = |selector: &Vec<Matcher>| Value::from_iter(selector.iter().flat_map(|m| filter.for_series(m)));
+    let answer = json!({
+        "total": all.len(),
+        "counts": counts,
+        "rules": summary,
+        "groups": groups,
+        "alertmanager": others,
+        "seriesMatchers": Value::from_iter(filter.selectors.iter().map(for_series)),
+    });
+    Ok(success_of(&answer, job))
 }
 
 /// Groups alerts by `key`. The groups are in the order of their first alerts.
@@ -314,7 +355,7 @@ pub(super) async fn instances(
     context: Result<Context, ApiError>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (page, filter) = (Page::of(&params, &PARAMETERS)?, AlertFilter::of(&params)?);
+    let (page, filter) = (Page::of(&params, &PARAMETERS)?, AlertFilter::of(&app, &params)?);
     let (rule_groups, job) = shown_groups(&app, (&reader, &tenant, &team), |_, _| true).await?;
     let rules = alerting_rules(&rule_groups);
     let (_, all) = filter.apply(&rules);

@@ -54,7 +54,7 @@ pub(super) async fn alert_log(
         Some((text, Err(e))) => return Err(ApiError::parameter("limit", strconv_error("ParseUint", text, e.kind()))),
     };
     let (rule, fingerprint) = (parse_id(&params, "rule")?, parse_id(&params, "fingerprint")?);
-    let filter = LogFilter { alert: params.get("alert"), rule, fingerprint, labels: AlertFilter::of(&params)? };
+    let filter = LogFilter { alert: params.get("alert"), rule, fingerprint, labels: AlertFilter::of(&app, &params)? };
     let groups = groups_of(&app, &tenant, &team).await?;
     let (mut events, mut is_truncated) = (Vec::new(), false);
     for shown in &groups {
@@ -85,7 +85,7 @@ impl LogFilter<'_> {
         let is_wanted = |labels: &Labels| {
             name.is_none_or(|name| labels.get(ALERT_NAME) == name)
                 && required.iter().all(|(name, value)| labels.get(name) == value.as_str())
-                && self.labels.passes(labels)
+                && self.labels.passes(labels, true)
         };
         let mut events: Vec<&AlertEvent> = group.log.iter().collect();
         events.retain(|event| !matches!(event, AlertEvent::Changed { labels, .. } if !is_wanted(labels)));

@@ -66,10 +66,10 @@ fn target_of(path: &str) -> Option<String> {
 fn alertmanager_target(path: &str) -> Option<String> {
     let parents = "../".repeat(path.matches('/').count());
     match path.strip_suffix('/').unwrap_or(path) {
-        "" => Some(format!("{parents}ui/")),
+        "" => Some(format!("{parents}ui/alerts")),
         path => {
             let name = percent_decode_str(path.strip_prefix("/t/")?).decode_utf8().ok()?;
-            Some(format!("{parents}ui/?t={}", TenantId::new(&name).ok()?))
+            Some(format!("{parents}ui/alerts?t={}", TenantId::new(&name).ok()?))
         }
     }
 }
