@@ -2,7 +2,7 @@
  * Rule groups as the configuration API stores them, and the fields of the form that edits one rule.
  *
  * *Invariants:* pure; a change of one rule leaves the other rules and the settings of its group as they are.
- * *Not here:* calls and the form itself (editor.js).
+ * *Not here:* calls and the form itself (editor.js); reading YAML and durations, which the node does.
  */
 
 import { labelValue } from '../core/promql.js';
@@ -26,33 +26,29 @@ import { parseDuration } from '../core/time.js';
  */
 
 /** @typedef {Record<'type' | 'name' | 'query' | 'hold' | 'keep' | 'labels' | 'annotations', string>} Fields */
+/** @typedef {Pick<Definition, 'labels' | 'annotations'>} Mappings as the node has read them from the fields */
 
-/** Removes YAML's quotes if they enclose the whole text. @param {string} text @returns {string} */
-function unquote(text) {
-  const quoted = text.trim();
-  if (/^'([^']|'')*'$/.test(quoted)) return quoted.slice(1, -1).replaceAll("''", "'");
-  return /^"([^"\\\0-\x1f]|\\["\\/bfnrt]|\\u[\da-fA-F]{4})*"$/.test(quoted) ? JSON.parse(quoted) : text;
-}
+/** Characters that YAML forbids, or may read as a line break. */
+const UNPRINTABLE = /[\p{Cc}\u2028\u2029\ufeff\ufffe\uffff]/gu;
 
-/** One `name: value` per line; further lines of a value are indented. @param {Labels} pairs */
-export function formatPairs(pairs) {
-  const plain = (/** @type {string} */ name) => (/^[^\s:"]+$/.test(name) ? name : JSON.stringify(name));
-  return Object.entries(pairs).map(([name, value]) =>
-    `${plain(name)}: ${unquote(value) === value ? value.replaceAll('\n', '\n  ') : JSON.stringify(value)}`).join('\n');
-}
-
-/** Reads what `formatPairs` writes, or says why it cannot. @param {string} text @returns {Labels | string} */
-export function parsePairs(text) {
-  /** @type {Map<string, string>} */
-  const pairs = new Map();
-  for (const entry of text.split(/\n(?! {2})/).filter((line) => line.trim())) {
-    const [, name, value] = /^("(?:[^"\\\p{Cc}]|\\["\\bfnrt]|\\u[\da-f]{4})*"|[^\s:"]+): ?(.*)$/su.exec(entry) ?? [];
-    if (name === undefined) return `“${entry}” has no name. Write one name: value per line.`;
-    const key = name.startsWith('"') ? JSON.parse(name) : name;
-    if (pairs.has(key)) return `“${key}” is there twice. Remove one of them.`;
-    pairs.set(key, unquote(value.replaceAll('\n  ', '\n')));
+/** A text on one line of YAML, in quotes unless it surely needs none. @param {string} text */
+function formatScalar(text) {
+  if (text.match(UNPRINTABLE)) {
+    return JSON.stringify(text).replace(UNPRINTABLE, (one) => `\\u${one.charCodeAt(0).toString(16).padStart(4, '0')}`);
   }
-  return Object.fromEntries(pairs);
+  const isPlain = /^[\p{L}\p{N}_]/u.test(text) && !/:\s|\s#|[\s:]$|^null$/i.test(text);
+  return isPlain ? text : `'${text.replaceAll("'", "''")}'`;
+}
+
+/** A text of several lines becomes a block, if a block can hold it. @param {string} text */
+function formatValue(text) {
+  const isBlock = /^\S.*\n/.test(text) && /\S\n?$/.test(text) && !text.replaceAll('\n', '').match(UNPRINTABLE);
+  return isBlock ? `${text.endsWith('\n') ? '|' : '|-'}\n${text.replace(/^(?=.)/gm, '  ')}` : formatScalar(text);
+}
+
+/** Labels or annotations as YAML. Only the node reads it. @param {Labels} pairs */
+export function formatPairs(pairs) {
+  return Object.entries(pairs).map(([name, value]) => `${formatScalar(name)}: ${formatValue(value)}`).join('\n');
 }
 
 /** @param {Definition} definition @returns {Fields} */
@@ -62,12 +58,6 @@ export function toFields({ alert, record, expr, labels = {}, annotations = {}, .
     hold: times.for ?? '', keep: times.keep_firing_for ?? '',
     labels: formatPairs(labels), annotations: formatPairs(annotations),
   };
-}
-
-/** Says why a text is no duration of a rule file; empty if it is one, or is empty. @param {string} text */
-export function durationError(text) {
-  const isValid = !text || (/\D$|^0$/.test(text) && parseDuration(text) !== undefined);
-  return isValid ? '' : `“${text}” is not a duration. Write 30s, 5m or 1h30m.`;
 }
 
 /**
@@ -81,26 +71,24 @@ export function resultError({ type, expr }) {
     ? 'A rule needs an instant vector. Remove the range, or apply a function such as rate.' : '';
 }
 
+/** The rule that the fields describe. @param {Fields} fields @param {Mappings} mappings @returns {Definition} */
+export function fromFields({ type, name, query, hold, keep }, { labels, annotations }) {
+  if (type === 'record') return { record: name.trim(), expr: query, labels };
+  const times = { for: hold.trim() || undefined, keep_firing_for: keep.trim() || undefined };
+  return { alert: name.trim(), expr: query, labels, ...times, annotations };
+}
+
 /**
- * The rule that the fields describe. It is complete only if there are no errors.
- * @param {Fields} fields @returns {{definition: Definition, errors: Partial<Fields>}}
+ * Whether two rules mean the same. The node rewrites durations, and omits what is empty.
+ * @param {Definition} a @param {Definition} b
  */
-export function fromFields({ type, name, query, hold, keep, ...texts }) {
-  /** @type {Partial<Fields>} */
-  const errors = {
-    name: name.trim() ? '' : 'The rule needs a name.', query: query.trim() ? '' : 'The rule needs a query.',
-  };
-  const pairs = (/** @type {'labels' | 'annotations'} */ field) => {
-    const parsed = parsePairs(texts[field]);
-    if (typeof parsed !== 'string') return parsed;
-    errors[field] = parsed;
-    return {};
-  };
-  const shared = { expr: query, labels: pairs('labels') };
-  if (type === 'record') return { definition: { record: name.trim(), ...shared }, errors };
-  Object.assign(errors, { hold: durationError(hold), keep: durationError(keep) });
-  const times = { for: hold || undefined, keep_firing_for: keep || undefined };
-  return { definition: { alert: name.trim(), ...shared, ...times, annotations: pairs('annotations') }, errors };
+export function isSameRule(a, b) {
+  const pairs = (/** @type {Labels} */ all = {}) => Object.keys(all).sort().map((name) => [name, all[name]]);
+  const meaning = (/** @type {Definition} */ rule) => JSON.stringify([
+    rule.alert, rule.record, rule.expr, parseDuration(rule.for ?? '0'), parseDuration(rule.keep_firing_for ?? '0'),
+    pairs(rule.labels), pairs(rule.annotations),
+  ]);
+  return meaning(a) === meaning(b);
 }
 
 /** The definition of a rule within its group. @param {Group} group @param {import('./model.js').Rule} rule */
@@ -117,11 +105,13 @@ export function findDefinition(group, rule) {
 
 /**
  * Replaces `before` with `after` in a group. Without `before` it adds a rule, and without `after` it removes one.
+ * A change that the group already has is not made again, since the answer to an earlier attempt may have been lost.
  * @param {Group} group @param {Definition | undefined} before @param {Definition | undefined} after @returns {Group}
  */
 export function replaceRule(group, before, after) {
-  const isBefore = (/** @type {Definition} */ rule) => JSON.stringify(rule) === JSON.stringify(before);
-  const index = before ? group.rules.findIndex(isBefore) : group.rules.length;
-  if (index < 0) throw new Error('The rule was changed or removed in the meantime. Copy your text and open it again.');
-  return { ...group, rules: group.rules.toSpliced(index, 1, ...(after ? [after] : [])) };
+  const index = before ? group.rules.findIndex((rule) => isSameRule(rule, before)) : -1;
+  if (index >= 0) return { ...group, rules: group.rules.toSpliced(index, 1, ...(after ? [after] : [])) };
+  if (after && group.rules.some((rule) => isSameRule(rule, after))) return group;
+  if (after && !before) return { ...group, rules: [...group.rules, after] };
+  throw new Error('The rule was changed or removed in the meantime. Copy your text and open it again.');
 }

@@ -6,17 +6,18 @@
  * *Not here:* the conversion between fields and rules (definition.js); trials (trial.js).
  */
 
-import { Fragment, h, useState } from '../vendor/libs.js';
-import { ApiError, call, effectiveTenant, request, useLoad } from '../core/api.js';
+import { Fragment, h, useRef, useState } from '../vendor/libs.js';
+import { ApiError, call, request, useLoad } from '../core/api.js';
 import { syntaxProblem } from '../core/promql.js';
-import { href, hrefWith, minute, navigate, param, preference } from '../core/state.js';
+import { href, hrefWith, minute, navigate, param } from '../core/state.js';
 import { parseDuration } from '../core/time.js';
 import { QueryField } from '../editor/field.js';
 import { QueryGraph } from '../graph/graph.js';
 import { Confirm, useAction } from '../parts/actions.js';
-import { Failure, loaded, Notice } from '../parts/content.js';
+import { Failure, loaded } from '../parts/content.js';
 import { Button, Form, Segments, TextField } from '../parts/controls.js';
-import { durationError, findDefinition, fromFields, replaceRule, resultError, toFields } from './definition.js';
+import { useDraft } from '../parts/draft.js';
+import { findDefinition, fromFields, isSameRule, replaceRule, resultError, toFields } from './definition.js';
 import { rangeAround } from './model.js';
 import { Trial } from './trial.js';
 
@@ -27,8 +28,7 @@ import { Trial } from './trial.js';
 /** @typedef {{file: string, group: Group, definition: Definition}} Stored */
 /** @typedef {{definition: Definition, interval?: number, offset?: string}} Attempt */
 
-/** The form that was last changed: how it began, and its fields. */
-const draft = preference('ruleDraft', '{}');
+const DRAFT_SECONDS = 30 * 86_400;
 
 /** @param {string[]} names a namespace, and perhaps a group */
 function pathOf(...names) {
@@ -87,18 +87,27 @@ async function queryError(query) {
 }
 
 /**
+ * The rule as the node reads the fields. It is complete only if there are no errors.
  * @param {Fields} fields @param {boolean} isSaving a trial needs neither name nor group
- * @returns {Promise<Partial<Fields>>}
+ * @returns {Promise<{definition: Definition, errors: Partial<Fields>}>}
  */
-async function findErrors(fields, isSaving) {
-  const { errors } = fromFields(fields);
+async function readFields(fields, isSaving) {
+  const { labels, annotations, hold, keep, interval } = fields;
+  const ofAlert = fields.type === 'alert' && { annotations, for: hold.trim(), keep_firing_for: keep.trim() };
+  const { errors, ...mappings } =
+    await call('alerting/parse_fields', { labels, interval: interval.trim(), ...ofAlert }, { method: 'POST' });
   const missing = (/** @type {string} */ text, /** @type {string} */ what) =>
     (isSaving && !text.trim() ? `The rule needs a ${what}.` : '');
   const isTaken = isSaving && fields.file && fields.group && await isFromFile(fields.file, fields.group);
   return {
-    ...errors, name: isSaving ? errors.name : '', query: errors.query || await queryError(fields.query),
-    file: missing(fields.file, 'namespace'), interval: durationError(fields.interval),
-    group: isTaken ? 'This group comes from a file. Edit that, or choose another.' : missing(fields.group, 'group'),
+    definition: fromFields(fields, mappings),
+    errors: {
+      labels: errors.labels, annotations: errors.annotations, interval: errors.interval,
+      hold: errors.for, keep: errors.keep_firing_for,
+      name: missing(fields.name, 'name'), file: missing(fields.file, 'namespace'),
+      query: fields.query.trim() ? await queryError(fields.query) : 'The rule needs a query.',
+      group: isTaken ? 'This group comes from a file. Edit that, or choose another.' : missing(fields.group, 'group'),
+    },
   };
 }
 
@@ -108,23 +117,17 @@ async function findErrors(fields, isSaving) {
  */
 async function targetGroup({ file, group: name, interval }, stored, options) {
   const group = await readGroup(file, name, options);
-  return interval === (stored?.group.interval ?? '') ? group : { ...group, interval: interval || undefined };
-}
-
-/** @param {Fields} fields @param {Stored | undefined} stored @param {CallOptions} options */
-async function save(fields, stored, options) {
-  const group = await targetGroup(fields, stored, options);
-  return writeGroup(fields.file, replaceRule(group, stored?.definition, fromFields(fields).definition), options);
+  return interval === (stored?.group.interval ?? '') ? group : { ...group, interval: interval.trim() || undefined };
 }
 
 /**
  * The rule with the labels and times that its group gives it.
- * @param {Fields} fields @param {Stored | undefined} stored @param {CallOptions} options @returns {Promise<Attempt>}
+ * @param {Definition} definition @param {Fields} fields @param {Stored | undefined} stored @param {CallOptions} options
+ * @returns {Promise<Attempt>}
  */
-async function toAttempt(fields, stored, options) {
-  const { definition } = fromFields(fields);
+async function toAttempt(definition, fields, stored, options) {
   const group = fields.file && fields.group ? await targetGroup(fields, stored, options) : undefined;
-  const interval = parseDuration(group?.interval ?? fields.interval) || undefined;
+  const interval = parseDuration(group?.interval ?? fields.interval.trim()) || undefined;
   return {
     definition: { ...definition, labels: { ...group?.labels, ...definition.labels } },
     interval, offset: group?.query_offset ?? group?.evaluation_delay ?? group?.eval_delay,
@@ -153,7 +156,7 @@ function RuleFields({ fields, errors, isNew, onChange, onEnter }) {
       errors.query && h('p', { class: 'critical small', role: 'alert' }, errors.query)),
     isAlert && h('div', { class: 'field-row' }, field('hold', 'For', '0s'), field('keep', 'Keep firing for', '0s')),
     field('labels', 'Labels', isAlert ? 'severity: warning' : 'team: payments', 2),
-    isAlert && field('annotations', 'Annotations', 'summary: {{ $labels.instance }} is down', 3),
+    isAlert && field('annotations', 'Annotations', 'summary: "{{ $labels.instance }} is down"', 3),
     h('div', { class: 'field-row' }, isNew && [field('file', 'Namespace', ''), field('group', 'Group', '')],
       field('interval', 'Group interval', isNew ? 'unchanged' : 'default')));
 }
@@ -165,49 +168,38 @@ function Preview(attempt) {
     : h(QueryGraph, { label: 'Graph of the query', query, range: rangeAround([], minute.value) });
 }
 
-/**
- * The fields of the form. They outlast it, and return to a form that begins alike, so never to a rule that has changed.
- * @param {Fields} initial
- */
-function useDraft(initial) {
-  const [origin] = useState(JSON.stringify([effectiveTenant.value, initial]));
-  /** @type {() => Fields | undefined} */
-  const kept = () => JSON.parse(draft.value)[origin];
-  const [state, setState] = useState(() => ({ fields: kept() ?? initial, isRestored: Boolean(kept()) }));
-  const forget = () => { if (kept()) draft.value = '{}'; };
-  const change = (/** @type {Partial<Fields>} */ changes) => {
-    const fields = { ...kept() ?? state.fields, ...changes };
-    draft.value = JSON.stringify({ [origin]: fields });
-    setState({ ...state, fields });
-  };
-  const discard = () => {
-    forget();
-    setState({ fields: initial, isRestored: false });
-  };
-  return { ...state, change, forget, discard };
-}
-
 /** @param {{stored?: Stored, file?: string, group?: string}} props */
 function RuleForm({ stored, file = '', group = '' }) {
-  const { fields, isRestored, change, forget, discard } = useDraft({
+  const initial = {
     ...toFields(stored?.definition ?? { expr: param('q') }), file: stored?.file ?? file,
     group: stored?.group.name ?? group, interval: stored?.group.interval ?? '',
-  });
+  };
+  // The draft of a new rule returns from whichever group the form is opened.
+  const { fields, notice, change, forget } = useDraft(['rule', stored ? initial : param('q')], initial, DRAFT_SECONDS);
   const [errors, setErrors] = useState(/** @type {Partial<Fields>} */ ({}));
   const [tried, setTried] = useState(/** @type {{attempt: Attempt, fields: Fields} | undefined} */ (undefined));
   const { busy, error, run } = useAction(`Save or try the rule ${fields.name}`);
-  const isValid = async (/** @type {boolean} */ isSaving) => {
-    const found = await findErrors(fields, isSaving);
-    setErrors(found);
-    return !Object.values(found).some(Boolean);
+  const sent = useRef(/** @type {Definition[]} */ ([]));
+  const validRule = async (/** @type {boolean} */ isSaving) => {
+    const read = await readFields(fields, isSaving);
+    setErrors(read.errors);
+    return Object.values(read.errors).some(Boolean) ? undefined : read.definition;
   };
   const onTry = () => run(async (options) => {
-    if (await isValid(false)) setTried({ attempt: await toAttempt(fields, stored, options), fields });
+    const definition = await validRule(false);
+    if (definition) setTried({ attempt: await toAttempt(definition, fields, stored, options), fields });
   });
   const onSave = () => run(async (options) => {
-    const saved = await isValid(true) && await save(fields, stored, options);
-    if (saved) forget();
-    return saved;
+    const definition = await validRule(true);
+    if (!definition) return false;
+    const target = await targetGroup(fields, stored, options);
+    // An earlier attempt may have arrived although its answer did not. This one then replaces it.
+    const arrived = sent.current.findLast((earlier) => target.rules.some((rule) => isSameRule(rule, earlier)));
+    const changed = replaceRule(target, arrived ?? stored?.definition, definition);
+    sent.current.push(definition);
+    await writeGroup(fields.file, changed, options);
+    forget();
+    return true;
   }, (saved) => saved && navigate(href('rules', { file: fields.file, group: fields.group, origin: 'api' })));
   const onChange = (/** @type {Partial<Fields>} */ changes) => {
     change(changes);
@@ -217,8 +209,7 @@ function RuleForm({ stored, file = '', group = '' }) {
   return h('div', { class: 'rule-editor' },
     h(Form, { class: 'card padded stack', onSubmit: onTry },
       h('h2', null, stored ? `Edit a rule of ${stored.file} / ${stored.group.name}` : 'New rule'),
-      isRestored && h(Notice, { level: 'info' }, 'Your unsaved changes are restored. ',
-        h(Button, { kind: 'link', onClick: discard }, 'Discard them')),
+      notice,
       h(RuleFields, { fields, errors, isNew: !stored, onChange, onEnter: onTry }),
       error && h(Failure, { error }),
       h('div', { class: 'bar', 'aria-busy': busy },

@@ -131,7 +131,10 @@ export function sourceKey(rule, labels) {
   return JSON.stringify(Object.entries(sourceLabels(rule, labels)).sort());
 }
 
-/** Narrows `valueQuery` to the series of some alerts. @param {Rule} rule @param {Pick<Alert, 'labels'>[]} alerts */
+/**
+ * Narrows `valueQuery` to the series of some alerts.
+ * @param {Pick<Rule, 'query' | 'type' | 'labels'>} rule @param {Pick<Alert, 'labels'>[]} alerts
+ */
 export function valueQueryOf(rule, alerts) {
   if (alerts.length === 0) return valueQuery(rule);
   // Matchers cannot be put inside an arbitrary query. No series has an empty name, so `absent` yields the label set.
@@ -180,9 +183,9 @@ export function mergePeriods(periods) {
   return merged;
 }
 
-/** The text as a link, if it is an absolute http or https URL. @param {string | undefined} text */
+/** The text as a link, if it is an absolute http or https URL. It may have spaces. @param {string | undefined} text */
 export function webLink(text = '') {
-  return /^https?:\/\/\S+$/i.test(text.trim()) && URL.canParse(text) ? new URL(text).href : undefined;
+  return /^https?:\/\/.+$/i.test(text.trim()) && URL.canParse(text) ? new URL(text).href : undefined;
 }
 
 /** The host of an Alertmanager. @param {{alertmanager: string}} delivery */
@@ -218,9 +221,32 @@ export function runbookOf({ runbook_url: url, runbook }) {
 }
 
 /**
- * Splits a text at its http and https addresses, which get the odd places. The punctuation behind one is no part of it.
+ * The length of the address at the start of a text. Brackets within it pair up, and may hold a query with quotes.
+ * The punctuation behind it is no part of it.
  * @param {string} text
  */
+function linkLength(text) {
+  const open = [];
+  let length = 0;
+  for (let at = 0; at < text.length; at += 1) {
+    const ends = open.includes('{') ? /\n/ : open.length > 0 ? /\s/ : /[\s<>"|)\]}]/;
+    if (ends.test(text[at])) break;
+    if ('([{'.includes(text[at])) open.push(text[at]);
+    if (')]}'.includes(text[at])) open.pop();
+    if (open.length === 0 && !".,;:!?'*`".includes(text[at])) length = at + 1;
+  }
+  return length;
+}
+
+/** Splits a text at its http and https addresses, which get the odd places. @param {string} text */
 export function splitAtLinks(text) {
-  return text.split(/\b(https?:\/\/(?:[^\s<>"|()]|\([^\s<>"|()]*\))+(?<![.,;:!?'*`\]]))/i);
+  const parts = [];
+  let end = 0;
+  for (const { index } of text.matchAll(/\bhttps?:\/\//gi)) {
+    if (index < end) continue;
+    const link = text.slice(index, index + linkLength(text.slice(index)));
+    parts.push(text.slice(end, index), link);
+    end = index + link.length;
+  }
+  return [...parts, text.slice(end)];
 }

@@ -129,11 +129,15 @@ const RULE_COLUMNS = [
   { title: 'Time', numeric: true, wide: true, cell: (rule) => formatDuration(rule.evaluationTime) },
 ];
 
-/** The health and timing of the opened group. @param {{file: string, group: string, origin: string}} query */
-function GroupHeader({ file, group: name, origin }) {
+/**
+ * The health and timing of the opened group. A change of `rules`, their number, may mean that the group is gone.
+ * @param {{file: string, group: string, origin: string, rules?: number}} props
+ */
+function GroupHeader({ file, group: name, origin, rules }) {
   /** @type {import('../core/api.js').Load<{groups: RuleGroup[]}>} */
   const load = useLoad((signal) => call('alerting/groups', { file, group: name, origin }, { signal }),
-    [file, name, origin], { live: 'poll' });
+    [file, name, origin, rules], { live: 'poll' });
+  if (load.data?.groups.length === 0) return null;
   return h('div', { class: 'card padded stack group-header' },
     h('div', { class: 'bar' },
       h('a', { class: 'link', href: hrefWith({ file: null, group: null, origin: null, rule: null, offset: null }) },
@@ -263,7 +267,8 @@ function Overview() {
       }),
       mayEditRules() && h(Button, { icon: 'plus', href: href('rules', { new: true, file, group }) }, 'New rule')),
     h('div', { class: classes(id && 'split with-detail') },
-      h('div', { class: 'stack rule-list' }, (file || group) && h(GroupHeader, { file, group, origin }),
+      h('div', { class: 'stack rule-list' },
+        (file || group) && h(GroupHeader, { file, group, origin, rules: load.data?.total }),
         useSteadyList(load, rowKeys, (page) =>
           h('div', { class: 'card clipped' }, h(RuleList, { ...page, isFiltered })))),
       id && h(RulePanel, { key: id, id, onChange: load.reload })));

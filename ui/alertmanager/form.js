@@ -1,13 +1,20 @@
-/** The form of a silence. Its preview comes from the node, and never shows the answer to other matchers. */
+/**
+ * The form of a silence.
+ *
+ * *Invariants:* its preview comes from the node, and never shows the answer to other matchers; saving it twice makes
+ * one silence, and never undoes a colleague's change.
+ * *Not here:* extending and expiring (silences.js).
+ */
 
 import { h, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
-import { call, loginEnded, request, session, useLoad } from '../core/api.js';
+import { call, request, session, useLoad } from '../core/api.js';
 import { formatCount } from '../core/format.js';
 import { href, navigate, now, param, params, preference, zone } from '../core/state.js';
 import { formatMoment, parseTime, secondsOf, toEditable, toRfc3339 } from '../core/time.js';
 import { hasRole, useAction } from '../parts/actions.js';
 import { Failure, loaded, Notice, Pager } from '../parts/content.js';
 import { Button, Checkbox, Form, Segments, TextField } from '../parts/controls.js';
+import { useDraft } from '../parts/draft.js';
 import { Card } from '../parts/figures.js';
 import { isAcknowledgement, matchersOfSilence, parseEnd, readMatchers, toFilter, withOwnTeams } from './model.js';
 import { alertTable } from './parts.js';
@@ -18,14 +25,17 @@ const PREVIEW_ROWS = 10;
 /** @type {import('../parts/params.js').Options} */
 const DURATIONS = ['1h', '2h', '4h', '1d', '1w'].map((text) => [text, text]);
 const lastAuthor = preference('author', '');
-const draft = preference('silenceDraft', '{}');
+/** An old draft would silence the wrong alerts. */
+const DRAFT_SECONDS = 3600;
 
 /**
- * Returns the id, which is new if the change replaced the silence.
- * @param {Partial<Silence>} silence @param {import('../core/api.js').CallOptions} options @returns {Promise<string>}
+ * Returns the id, which is new if the change replaced the silence. The node refuses it if the silence has changed since
+ * `updatedAt`, and creates at most one silence for a `key`.
+ * @param {Partial<Silence>} silence @param {string} key @param {import('../core/api.js').CallOptions} options
+ * @returns {Promise<string>}
  */
-export async function saveSilence(silence, options) {
-  const response = await request('/alertmanager/api/v2/silences', {},
+export async function saveSilence({ updatedAt, ...silence }, key, options) {
+  const response = await request('/alertmanager/api/v2/silences', { if_updated_at: updatedAt, idempotency_key: key },
     { ...options, method: 'POST', contentType: 'application/json', body: JSON.stringify(silence) });
   return (await response.json()).silenceID;
 }
@@ -45,8 +55,8 @@ function Preview({ filter, acknowledges }) {
       h(Pager, { offset, total, size: PREVIEW_ROWS, onChange: (next) => setPage({ of, offset: next }) })));
 }
 
-/** The texts of the fields, from a silence or else from the URL. @param {Silence} [silence] */
-function initialTexts(silence) {
+/** The fields, from a silence or else from the URL. @param {Silence} [silence] */
+function initialFields(silence) {
   const editable = (/** @type {string} */ time) => toEditable(secondsOf(time), zone.value);
   return {
     match: (silence ? matchersOfSilence(silence) : params('match')).join('\n'),
@@ -54,82 +64,99 @@ function initialTexts(silence) {
     end: silence ? editable(silence.endsAt) : param('for', '2h'),
     comment: silence?.comment ?? param('why'),
     author: session.value?.user || lastAuthor.value || silence?.createdBy || '',
+    acknowledges: silence ? isAcknowledgement(silence) : param('until') === 'resolved',
+    // Without TLS, browsers have no randomUUID.
+    key: crypto.getRandomValues(new Uint32Array(4)).join('-'),
   };
 }
 
-/** The meaning of the fields, and their errors. @param {ReturnType<typeof initialTexts>} texts */
-function readTexts(texts) {
-  const { matchers, error } = readMatchers(texts.match);
-  const start = parseTime(texts.start.trim(), now(), zone.value) ?? 0;
+/** @typedef {ReturnType<typeof initialFields>} Fields */
+
+/** The meaning of the fields, and their errors. @param {Fields} fields */
+function readFields(fields) {
+  const { matchers, error } = readMatchers(fields.match);
+  const start = parseTime(fields.start.trim(), now(), zone.value) ?? 0;
   const from = Math.max(start, now());
-  const end = parseEnd(texts.end.trim(), from, now(), zone.value) ?? 0;
+  const end = parseEnd(fields.end.trim(), from, now(), zone.value) ?? 0;
   const errors = {
     match: error ?? (matchers.length > 0 ? '' : 'Write at least one matcher.'),
     start: start ? '' : 'Write now, now+1h or 2026-12-22 12:54.',
     end: end > from ? '' : 'Write 2h, or a future time after the start.',
-    comment: texts.comment.trim() ? '' : 'Say why, for those on call after you.',
-    author: texts.author.trim() ? '' : 'Write your name.',
+    comment: fields.comment.trim() ? '' : 'Say why, for those on call after you.',
+    author: fields.author.trim() ? '' : 'Write your name.',
   };
   return { matchers, start, end, errors };
 }
 
+/** @param {Fields} fields @param {ReturnType<typeof readFields>} read @param {Silence} [edited] */
+function toSilence({ acknowledges, author, comment }, { matchers, start, end }, edited) {
+  const until = acknowledges ? 'resolved' : edited && isAcknowledgement(edited) && 'end';
+  return {
+    id: edited?.id, updatedAt: edited?.updatedAt, createdBy: author, comment,
+    annotations: { ...edited?.annotations, ...until && { until } },
+    matchers: matchers.map(({ name, op, value }) => ({ name, value, isRegex: op[1] === '~', isEqual: op[0] === '=' })),
+    startsAt: toRfc3339(start), endsAt: toRfc3339(end),
+  };
+}
+
 /** @param {{silence?: Silence}} props the one to edit */
 export function SilenceForm({ silence }) {
-  const [initial] = useState(() => initialTexts(silence));
-  // The fields outlast a new login, but nothing else: an old draft would silence the wrong alerts.
-  const origin = JSON.stringify([param('t'), initial]);
-  /** @type {{texts: typeof initial, acknowledges: boolean} | undefined} */
-  const kept = JSON.parse(draft.value)[origin];
-  const [texts, setTexts] = useState(kept?.texts ?? initial);
-  const [acknowledges, setAcknowledges] =
-    useState(kept?.acknowledges ?? (silence ? isAcknowledgement(silence) : param('until') === 'resolved'));
-  const unsaved = JSON.stringify(loginEnded.value ? { [origin]: { texts, acknowledges } } : {});
-  useLayoutEffect(() => { draft.value = unsaved; }, [unsaved]);
+  const [initial] = useState(() => initialFields(silence));
+  const subject = silence ? [silence.id, silence.updatedAt]
+    : [initial.match, initial.end, initial.comment, initial.acknowledges];
+  const { fields, notice, change, forget } = useDraft(['silence', zone.value, ...subject], initial, DRAFT_SECONDS);
   const [wasSubmitted, setSubmitted] = useState(false);
   const saving = useAction('Save the silence');
   const card = useRef(/** @type {HTMLElement | null} */ (null));
   useLayoutEffect(() => card.current?.querySelectorAll('textarea')[initial.match ? 1 : 0].focus(), []);
-  const { matchers, end, errors } = readTexts(texts);
-  /** @param {keyof typeof texts} name @param {string} label @param {number} [rows] */
+  // The node recognises a repeat by its values, so “2h” keeps the end of the first attempt until a field changes.
+  const sent = useRef(/** @type {{of: string, read: ReturnType<typeof readFields>} | undefined} */ (undefined));
+  const readNow = () => (sent.current?.of === JSON.stringify(fields) ? sent.current.read : readFields(fields));
+  const { matchers, end, errors } = readNow();
+  const { acknowledges } = fields;
+  /** @param {keyof typeof errors} name @param {string} label @param {number} [rows] */
   const field = (name, label, rows) => h(TextField, {
-    label, rows, value: texts[name], error: wasSubmitted || texts[name] ? errors[name] : '',
-    onInput: (text) => setTexts({ ...texts, [name]: text }),
+    label, rows, value: fields[name], error: wasSubmitted || fields[name] ? errors[name] : '',
+    onInput: (text) => change({ [name]: text }),
   });
   const onSubmit = () => {
     setSubmitted(true);
     // The clock has moved on since the form was drawn.
-    const read = readTexts(texts);
+    const read = readNow();
     if (Object.values(read.errors).some(Boolean)) return;
-    lastAuthor.value = texts.author;
-    const until = acknowledges ? 'resolved' : silence && isAcknowledgement(silence) && 'end';
-    const annotations = { ...silence?.annotations, ...until && { until } };
-    saving.run((options) => saveSilence({
-      id: silence?.id, annotations, createdBy: texts.author, comment: texts.comment,
-      matchers: matchers.map(({ name, op, value }) =>
-        ({ name, value, isRegex: op[1] === '~', isEqual: op[0] === '=' })),
-      // Another start, even by the milliseconds that the field lacks, would replace the silence.
-      startsAt: silence && texts.start === initial.start ? silence.startsAt : toRfc3339(read.start),
-      endsAt: toRfc3339(read.end),
-    }, options), (id) => navigate(href('silences', { id: String(id) }), { replace: true }));
+    lastAuthor.value = fields.author;
+    sent.current = { of: JSON.stringify(fields), read };
+    // With the key in the draft, a repeat after a reload creates no second silence either.
+    change({ key: fields.key });
+    // Another start, even by the milliseconds that the field lacks, would replace the silence.
+    const sameStart = silence && fields.start === initial.start && { startsAt: silence.startsAt };
+    saving.run(async (options) => {
+      const id = await saveSilence({ ...toSilence(fields, read, silence), ...sameStart }, fields.key, options);
+      forget();
+      return id;
+    }, (id) => navigate(href('silences', { id: String(id) }), { replace: true }));
   };
   return h(Form, { onSubmit, class: 'stack silence-form' },
     !hasRole('write') && h(Notice, { level: 'warning' }, 'Saving a silence needs the role write.'),
     h('section', { class: 'card padded stack', ref: card }, h('h2', null, silence ? 'Edit the silence' : 'New silence'),
-      field('match', 'Matchers, one per line', Math.max(2, texts.match.split('\n').length)),
+      notice,
+      field('match', 'Matchers, one per line', Math.max(2, fields.match.split('\n').length)),
       field('comment', 'Reason', 2), !session.value?.fixedAuthor && field('author', 'Author'),
       h('div', { class: 'field-row' }, field('start', 'Start'), field('end', 'Duration or end')),
       h('div', { class: 'bar' },
         h(Segments, {
-          label: 'Usual durations', value: texts.end, options: DURATIONS,
-          onChange: (text) => setTexts({ ...texts, end: text }),
+          label: 'Usual durations', value: fields.end, options: DURATIONS,
+          onChange: (text) => change({ end: text }),
         }),
         !errors.end && h('span', { class: 'muted' }, `Ends ${formatMoment(end, zone.value)}`)),
-      h(Checkbox,
-        { label: 'Only what fires now, until it ends', checked: acknowledges, onChange: setAcknowledges }),
+      h(Checkbox, {
+        label: 'Only what fires now, until it ends', checked: acknowledges,
+        onChange: (checked) => change({ acknowledges: checked }),
+      }),
       saving.error && h(Failure, { error: saving.error }),
       h('div', { class: 'bar' },
         h(Button, { kind: 'primary', submit: true, disabled: saving.busy || !hasRole('write') }, 'Save the silence'),
-        h(Button, { href: href('silences', { id: silence?.id }) }, 'Cancel'))),
+        h(Button, { href: href('silences', { id: silence?.id }), onClick: forget }, 'Cancel'))),
     matchers.length > 0
       && h(Preview, { filter: toFilter(withOwnTeams(matchers, session.value?.writeSelectors)), acknowledges }));
 }

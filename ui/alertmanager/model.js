@@ -16,7 +16,7 @@ import { parseDuration, parseTime, secondsOf } from '../core/time.js';
  * @typedef {{total: number, counts: Record<string, number>, alerts: Alert[]}} Alerts
  * @typedef {{id: string, status: {state: 'active' | 'pending' | 'expired'}, startsAt: string, endsAt: string,
  *   matchers: {name: string, value: string, isRegex: boolean, isEqual: boolean}[], createdBy: string, comment: string,
- *   annotations?: Labels}} Silence
+ *   updatedAt: string, annotations?: Labels}} Silence
  * @typedef {{id: string, matchers: string[], receiver: string, continue: boolean, groupBy: string[], groupWait: number,
  *   groupInterval: number, repeatsEvery: number, muteTimeIntervals: string[], activeTimeIntervals: string[],
  *   mutedBy: string[]}} Route

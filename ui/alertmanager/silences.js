@@ -35,34 +35,45 @@ function stateSign({ status: { state }, startsAt, endsAt }) {
     : h(Sign, { level: 'silenced' }, `${formatAge(secondsOf(endsAt))} left`);
 }
 
+/** @param {{silence: Silence, onClose: () => void}} props the silence as it was when the dialog opened */
+function Expire({ silence: { id, updatedAt, alerts }, onClose }) {
+  /** @type {import('../parts/actions.js').Action} */
+  const run = (options) =>
+    request(`/alertmanager/api/v2/silence/${id}`, { if_updated_at: updatedAt }, { ...options, method: 'DELETE' });
+  return h(Confirm, { title: 'Expire the silence', verb: 'Expire', run, onClose },
+    h('p', null, `It matches ${formatCount(alerts, 'firing alert')}. What nothing else mutes is sent again.`));
+}
+
 /** @param {{silence: Silence, onChange: () => void}} props */
 function Actions({ silence, onChange }) {
-  const { id, comment, alerts } = silence;
-  const [isExpiring, setExpiring] = useState(false);
+  const { id, updatedAt, comment } = silence;
+  const [expiring, setExpiring] = useState(/** @type {Silence | undefined} */ (undefined));
   const extending = useAction('Extend the silence');
   if (!hasRole('write')) return h('p', { class: 'muted' }, 'Changing a silence needs the role write.');
-  if (silence.status.state === 'expired') {
-    const again = href('silences', { new: true, match: matchersOfSilence(silence), why: comment });
-    return h('div', null, h(Button, { href: again }, 'Silence again'));
-  }
-  const extend = (/** @type {string} */ duration) => extending.run(async (options) => {
-    // Somebody may have changed it since it was shown.
-    const current = await loadSilence(id, options);
-    const endsAt = toRfc3339(Math.max(now(), secondsOf(current.endsAt)) + Number(parseDuration(duration)));
-    return saveSilence({ ...current, endsAt }, options);
+  const extend = (/** @type {string} */ duration) => extending.run((options) => {
+    const endsAt = toRfc3339(Math.max(now(), secondsOf(silence.endsAt)) + Number(parseDuration(duration)));
+    return saveSilence({ ...silence, endsAt }, `extend ${id} ${updatedAt}`, options).catch((error) => {
+      // After a conflict, the panel shows what the colleague has changed.
+      if (error.status === 409) onChange();
+      throw error;
+    });
   }, (saved) => {
     setParams({ id: String(saved) });
     onChange();
   });
-  return h('div', { class: 'bar' },
+  const onClose = () => {
+    setExpiring(undefined);
+    onChange();
+  };
+  const again = href('silences', { new: true, match: matchersOfSilence(silence), why: comment });
+  const buttons = silence.status.state === 'expired' ? h(Button, { href: again }, 'Silence again') : [
     h(Button, { href: href('silences', { id, edit: true }) }, 'Edit'),
     h(Menu, { text: 'Extend', items: EXTENSIONS.map((text) => ({ text: `By ${text}`, run: () => extend(text) })) }),
-    h(Button, { kind: 'danger', onClick: () => setExpiring(true) }, 'Expire'),
+    h(Button, { kind: 'danger', onClick: () => setExpiring(silence) }, 'Expire'),
+  ];
+  return h('div', { class: 'bar' }, buttons,
     extending.error && h(Failure, { error: extending.error }),
-    isExpiring && h(Confirm, {
-      title: 'Expire the silence', verb: 'Expire', onClose: () => setExpiring(false), onDone: onChange,
-      run: (options) => request(`/alertmanager/api/v2/silence/${id}`, {}, { ...options, method: 'DELETE' }),
-    }, h('p', null, `It matches ${formatCount(alerts, 'firing alert')}. What nothing else mutes is sent again.`)));
+    expiring && h(Expire, { silence: expiring, onClose }));
 }
 
 /** @param {{id: string, onChange: () => void}} props */

@@ -60,13 +60,13 @@ export const SCREENS = [
   },
   {
     name: 'silences', title: 'Silences', section: 'Alerting', icon: 'silenced', key: 's', scope: 'team',
-    files: ['alertmanager/silences.js', 'alertmanager/form.js', ...ALERTMANAGER],
+    files: ['alertmanager/silences.js', 'alertmanager/form.js', 'parts/draft.js', ...ALERTMANAGER],
   },
   {
     name: 'rules', title: 'Rules', section: 'Alerting', icon: 'rules', key: 'r', scope: 'team',
     files: [
       'alerting/rules.js', 'alerting/definition.js', 'alerting/editor.js', 'alerting/trial.js', 'alerting/panel.js',
-      'editor/field.js', ...ALERTING, ...GRAPHS, ...FIGURES,
+      'editor/field.js', 'parts/draft.js', ...ALERTING, ...GRAPHS, ...FIGURES,
     ],
   },
   {

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { join } from 'node:path';
 import { checkScreen, settled, suite } from '../support/browser.js';
-import { evaluateOnce, steady } from '../support/incident.js';
+import { evaluateOnce, loseAnswer, steady } from '../support/incident.js';
 import { eventually, samples } from '../support/node.js';
 
 const QUEUES = {
@@ -54,7 +54,7 @@ pageTest('a new rule is checked, tried on past data and saved', async (page) => 
   await page.locator('.cm-content').waitFor();
   await page.getByLabel('For', { exact: true }).fill('5 minutes');
   await page.getByRole('button', { name: 'Save' }).click();
-  for (const text of ['needs a name.', 'needs a group', '} is missing', '“5 minutes” is not a duration']) {
+  for (const text of ['needs a name.', 'needs a group', '} is missing', '"5 minutes" is not a duration']) {
     await page.getByRole('alert').filter({ hasText: text }).waitFor();
   }
   for (const [query, text] of [['x[5m]', 'the range'], ['"a"', 'not a string'], ['(x[5m:])', 'the range']]) {
@@ -76,7 +76,7 @@ pageTest('a new rule is checked, tried on past data and saved', async (page) => 
   await page.getByLabel('Name', { exact: true }).fill('WaitLong');
   await page.getByLabel('Namespace').fill('a/b');
   await page.getByLabel('Group', { exact: true }).fill('waits');
-  await page.getByLabel('Annotations').fill('summary: {{ nothing }}');
+  await page.getByLabel('Annotations').fill('summary: "{{ nothing }}"');
   await page.getByRole('button', { name: 'Save' }).click();
   await page.getByRole('alert').filter({ hasText: 'function "nothing" not defined' }).waitFor();
   await page.getByLabel('Annotations').fill('');
@@ -140,7 +140,7 @@ pageTest('a slow save stays in its tenant, and reports a refusal after the form 
   await settled(page);
   assert.match(await page.evaluate(() => location.search), /new=1/);
 
-  await saveAndLeave('a: {{ nothing }}');
+  await saveAndLeave('a: "{{ nothing }}"');
   await page.getByRole('alert').filter({ hasText: /the rule Added” failed: .*"nothing" not defined/s }).waitFor();
 }, { allow: [/status of 400.*config\/v1/] });
 
@@ -235,4 +235,90 @@ pageTest('groups of one name from a file and from the API stay apart', async (pa
   await page.getByRole('row', { name: /API$/ }).getByRole('link', { name: `${file} / ${name}` }).click();
   await page.getByRole('link', { name: 'Namesake' }).waitFor();
   assert.equal(await page.getByRole('link', { name: 'TargetDown' }).count(), 0);
+});
+
+pageTest('pasted labels mean what they mean in a rule file, and an error stands at its field', async (page) => {
+  const save = page.getByRole('button', { name: 'Save' });
+  await page.goto('rules?t=pasted&new=1&file=db&group=db&q=up');
+  await page.getByLabel('Name', { exact: true }).fill('Pasted');
+  await page.getByLabel('Labels').fill('severity: page\n  team: db');
+  await save.click();
+  await page.locator('.field', { hasText: 'Labels' }).getByText(/line 2.*same indentation/).waitFor();
+  await page.getByLabel('Labels').fill('    team:     db \n    severity: page  # wakes somebody\n');
+  await page.getByLabel('Annotations').fill('description: |\n  One\n  two\n');
+  await save.click();
+  await page.getByRole('link', { name: 'Pasted' }).waitFor();
+  const [{ labels, annotations }] = (await storedGroup('db/db', 'pasted')).rules;
+  assert.deepEqual([labels, annotations], [{ severity: 'page', team: 'db' }, { description: 'One\ntwo\n' }]);
+}, { allow: [/status of 404.*db/] });
+
+pageTest('a duration in the wrong order is an error of its field', async (page) => {
+  await page.goto('rules?t=order&new=1&file=db&group=db&q=up');
+  await page.getByLabel('Name', { exact: true }).fill('Late');
+  await page.getByLabel('For', { exact: true }).fill('30s5m');
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.locator('.field', { has: page.getByLabel('For', { exact: true }) }).getByText('not a duration').waitFor();
+});
+
+pageTest('any stored text survives an edit of another field', async (page) => {
+  const texts = [
+    '', ' a', 'a ', 'a: b', 'a:', 'a #b', 'null', '~', '010', '- a', '*a', '"a"', "'a'", '“a”', '{{ $value }}',
+    '\\d', '|', '😀', 'a\tb', 'a\x7f\x85\u2028b', 'a\r\nb', 'a\n\n  b: #c\n', 'a\nb', 'a\n', 'a\n\n',
+    ' a\nb', 'a\n \nb', 'a\n---\nb ',
+  ];
+  const annotations = { ...Object.fromEntries(texts.entries()), 'x: "y"': 'z', '<<': 'z', last: 'a\nb\n' };
+  await node.setRules('odd', { name: 'odd', rules: [{ alert: 'Odd', expr: 'none', annotations }] }, 'odd');
+  await page.goto('rules?t=odd&file=odd&group=odd');
+  await page.getByRole('link', { name: 'Odd', exact: true }).click();
+  await page.getByRole('link', { name: 'Edit' }).click();
+  await page.getByLabel('For', { exact: true }).fill('1m');
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.getByRole('table', { name: 'Rules' }).waitFor();
+  const { rules } = await storedGroup('odd/odd', 'odd');
+  assert.deepEqual(rules, [{ alert: 'Odd', expr: 'none', for: '1m', annotations }]);
+});
+
+pageTest('a rule is saved once although answers are lost', async (page) => {
+  const save = page.getByRole('button', { name: 'Save' });
+  await page.goto('rules?t=lost&new=1&file=db&group=db&q=up');
+  await page.getByLabel('Name', { exact: true }).fill('Once');
+  for (const hold of ['60s', '90s']) {
+    await page.getByLabel('For', { exact: true }).fill(hold);
+    await loseAnswer(page, /rules\/db$/);
+    await Promise.all([page.waitForEvent('requestfailed', (request) => request.url().endsWith('/db')), save.click()]);
+    await page.getByText('The node does not answer').waitFor();
+  }
+  await page.reload();
+  await save.click();
+  await page.getByRole('table', { name: 'Rules' }).waitFor();
+  assert.deepEqual((await storedGroup('db/db', 'lost')).rules, [{ alert: 'Once', expr: 'up', for: '1m30s' }]);
+}, { allow: [/status of 404.*db/, /ERR_FAILED/] });
+
+pageTest('a new rule and an edit each keep their draft', async (page) => {
+  const name = page.getByLabel('Name', { exact: true });
+  await page.goto('rules?new=1');
+  await name.fill('Begun');
+  await page.goto('rules?file=mail&group=queues');
+  await page.getByRole('link', { name: 'QueueLong' }).click();
+  await page.getByRole('link', { name: 'Edit' }).click();
+  await name.fill('Renamed');
+  await page.goBack();
+  await page.getByRole('link', { name: 'New rule' }).click();
+  assert.equal(await name.inputValue(), 'Begun');
+  await page.goBack();
+  await page.getByRole('link', { name: 'Edit' }).click();
+  assert.equal(await name.inputValue(), 'Renamed');
+  await page.getByRole('button', { name: 'Discard them' }).click();
+  assert.equal(await name.inputValue(), 'QueueLong');
+});
+
+pageTest('the header of a group goes with its last rule', async (page) => {
+  await node.setRules('db', { name: 'db', rules: [{ alert: 'Last', expr: 'none' }] }, 'last');
+  await page.goto('rules?t=last&file=db&group=db');
+  await page.getByText('Sender wait').waitFor();
+  await page.getByRole('link', { name: 'Last' }).click();
+  await page.getByRole('button', { name: 'Delete' }).click();
+  await page.getByRole('button', { name: 'Delete the rule' }).click();
+  await page.getByRole('link', { name: 'Show all groups' }).waitFor();
+  await page.getByRole('heading', { name: 'db / db' }).waitFor({ state: 'detached' });
 });

@@ -123,7 +123,7 @@ for (const [ending, answer] of Object.entries(endings)) {
   }, { extraHTTPHeaders: login('shop'), allow: [/status of 401/, /ERR_FAILED/] });
 }
 
-pageTest('the text of a silence outlasts a new login, once', async (page) => {
+pageTest('the text of a silence outlasts a new login, until it is cancelled', async (page) => {
   /** @type {import('playwright-core').Route[]} */
   const previews = [];
   await page.route('**/alertmanager/alerts?*', (route) => { previews.push(route); });
@@ -141,5 +141,6 @@ pageTest('the text of a silence outlasts a new login, once', async (page) => {
     await page.unrouteAll({ behavior: 'ignoreErrors' });
     await page.goto(form);
     assert.equal(await page.getByLabel('Reason').inputValue(), reason);
+    await page.getByRole('link', { name: 'Cancel' }).click();
   }
 }, { extraHTTPHeaders: login('shop'), allow: [/status of 401/] });

@@ -136,3 +136,14 @@ export async function startIncident(node) {
   ], ({ firing, pending }) => firing === 18 && pending === 1);
   await evaluateOnce(node, [['platform', { ...endingRules(false), interval: '1m' }]], ({ inactive }) => inactive === 2);
 }
+
+/**
+ * Lets the node take the page's next call to some URLs, but loses its answer.
+ * @param {import('playwright-core').Page} page @param {RegExp} url
+ */
+export function loseAnswer(page, url) {
+  return page.route(url, async (route) => {
+    await route.fetch();
+    await route.abort();
+  }, { times: 1 });
+}

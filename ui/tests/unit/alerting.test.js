@@ -2,11 +2,10 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
+import { findDefinition, formatPairs, replaceRule } from '../../alerting/definition.js';
 import {
-  findDefinition, formatPairs, fromFields, parsePairs, replaceRule, toFields,
-} from '../../alerting/definition.js';
-import {
-  historyQuery, isOverdue, mergeChanges, mergePeriods, rangeAround, sinceOf, valueQueryOf, webLink,
+  historyQuery, isOverdue, mergeChanges, mergePeriods, rangeAround, runbookOf, sinceOf, splitAtLinks, valueQueryOf,
+  webLink,
 } from '../../alerting/model.js';
 import { findThreshold } from '../../core/meaning.js';
 import { dayRuns, secondsOf } from '../../core/time.js';
@@ -57,6 +56,20 @@ test('only http and https URLs are links', () => {
   }
 });
 
+test('a link in an annotation is whole, and a runbook may have a space', () => {
+  const links = [
+    'https://a/?q={a="b"}', 'https://a/?q=sum(rate(x{a="b", c=~"d|e"}[5m]))', 'https://a/?q=x[5m]',
+    'https://a/?left={"queries":[{"expr":"up"}]}', 'https://a/?next=https://b/c',
+  ];
+  for (const link of links) {
+    for (const [before, after] of [['See ', '.'], ['(', ') or'], ['"', '"'], ['<', '|text>'], ['[a](', ')']]) {
+      assert.deepEqual(splitAtLinks(before + link + after), [before, link, after]);
+    }
+  }
+  assert.deepEqual(splitAtLinks('http://a/(b c http://d'), ['', 'http://a/', '(b c ', 'http://d', '']);
+  assert.equal(webLink(runbookOf({ runbook_url: 'https://wiki/Disk full' })), 'https://wiki/Disk%20full');
+});
+
 test('changes that the log has dropped are added from the alerts, and none counts twice', () => {
   const [activeAt, firedAt] = ['2026-01-01T00:00:00.000Z', '2026-01-01T00:05:00.000Z'];
   const alerts =
@@ -82,16 +95,9 @@ test('periods join only if they touch and have one state', () => {
     [period(1, 2, false), period(2, 8), period(9, 10)]);
 });
 
-test('labels and annotations survive the form', () => {
-  const pairs = { description: 'a: b\n\n  c\n', 'x: "y"': ' z', empty: '' };
-  assert.deepEqual(parsePairs(formatPairs(pairs)), pairs);
-  const definition = {
-    alert: 'A', expr: 'x\n> 1\n', for: '5m', keep_firing_for: '1h', labels: { a: 'b' }, annotations: pairs,
-  };
-  assert.deepEqual(fromFields(toFields(definition)).definition, definition);
-  assert.match(String(parsePairs('severity=page')), /“severity=page” has no name/);
-  assert.match(String(parsePairs('a: 1\na: 2')), /“a” is there twice/);
-  assert.match(fromFields({ ...toFields(definition), hold: '5' }).errors.hold ?? '', /“5” is not a duration/);
+test('values are written as plainly as YAML allows', () => {
+  assert.equal(formatPairs({ a: 'Disk {{ $value }} full', b: "{{ $value }} isn't", c: 'one\n  two', d: 'x\ty' }),
+    `a: Disk {{ $value }} full\nb: '{{ $value }} isn''t'\nc: |-\n  one\n    two\nd: "x\\ty"`);
 });
 
 test('a change touches one rule, and fails if that has changed meanwhile', () => {
@@ -102,7 +108,14 @@ test('a change touches one rule, and fails if that has changed meanwhile', () =>
   assert.deepEqual(replaceRule(group, page, changed), { ...group, rules: [warning, changed] });
   assert.deepEqual(replaceRule(group, undefined, changed).rules, [warning, page, changed]);
   assert.deepEqual(replaceRule(group, warning, undefined).rules, [page]);
-  assert.throws(() => replaceRule(group, changed, page), /changed or removed in the meantime/);
+  assert.throws(() => replaceRule(group, changed, { ...page, expr: 'z' }), /changed or removed in the meantime/);
+});
+
+test('a change that the group already has is not made again', () => {
+  const group = { name: 'g', rules: [{ alert: 'A', expr: 'x', for: '1m30s', labels: { a: '1', b: '2' } }] };
+  const typed = { alert: 'A', expr: 'x', labels: { b: '2', a: '1' }, for: '90s', annotations: {} };
+  assert.deepEqual(replaceRule(group, undefined, typed), group);
+  assert.deepEqual(replaceRule(group, { alert: 'A', expr: 'old' }, typed), group);
 });
 
 test('rules that differ only in annotations or times are told apart', () => {
@@ -113,13 +126,6 @@ test('rules that differ only in annotations or times are told apart', () => {
   const found = [{}, { annotations: { a: 'b' } }, { keepFiringFor: 60 }, { duration: 0.35 }]
     .map((fields) => findDefinition({ name: 'g', rules }, rule({ name: 'A', query: 'x', ...fields })));
   assert.deepEqual(found, rules);
-});
-
-test('quotes around a value are removed, and quotes of a stored value survive the form', () => {
-  assert.deepEqual(parsePairs(`a: "warning" \nb: 'it''s'\nc: "x" or "y"`),
-    { a: 'warning', b: "it's", c: '"x" or "y"' });
-  const pairs = { a: '"warning"', b: "'x\ny'", c: ' "" ', d: '"\\d"', e: '"\x7f"\n' };
-  assert.deepEqual(parsePairs(formatPairs(pairs)), pairs);
 });
 
 test('the range around an alert does not end in the future', () => {

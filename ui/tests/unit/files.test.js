@@ -53,7 +53,7 @@ test('the page stays within its size budgets', (context) => {
     ...Object.entries(visits).map(/** @returns {[string, number, number]} */ ([name, files]) =>
       [`a first visit to ${name} without the editor, compressed`, compressed(files), 120]),
     ['the editor, compressed', compressed(editor), 150],
-    ['everything, compressed', compressed(served), 394],
+    ['everything, compressed', compressed(served), 402],
     ['everything, in the binary', served.reduce((sum, file) => sum + Buffer.byteLength(read(file)), 0), 1500],
   ];
   for (const [part, bytes, limit] of budgets) {
@@ -86,7 +86,7 @@ test('the first paint needs only the expected number of scripts', () => {
   const scripts = (/** @type {string[]} */ files) => files.filter((file) => file.endsWith('.js')).length;
   const counts = Object.fromEntries(SCREENS.map(({ name, files }) => [name, scripts(files)]));
   assert.deepEqual({ frame: scripts(preloaded), ...counts }, {
-    frame: 11, explore: 4, metrics: 13, alerts: 10, silences: 8, rules: 17, notifications: 7, cluster: 7, storage: 11,
+    frame: 11, explore: 4, metrics: 13, alerts: 10, silences: 9, rules: 18, notifications: 7, cluster: 7, storage: 11,
     jobs: 2, targets: 4, servers: 1, queries: 5, config: 5,
   });
 });
