@@ -19,7 +19,7 @@ import { matchers as readMatchers, offset, Pages, Views } from '../parts/params.
 import { useEndings, useLastDay } from './history.js';
 import { CountButton, useStaleNotice } from './parts.js';
 import {
-  ActiveGroup, EndedGroup, FailingRule, firesIn, ForgottenGroup, FullRow, OtherAlert, SingleAlert,
+  ActiveGroup, EndedGroup, FailingRule, firesIn, ForgottenGroup, FullRow, NO_LINK, OtherAlert, SingleAlert,
 } from './rows.js';
 
 /** @typedef {import('./model.js').Scope} Scope */
@@ -34,6 +34,7 @@ import {
  * @property {Record<import('./model.js').State, Record<Severity, number>>} counts
  * @property {{total: number, failing: number, lastEvaluation: string | null}} rules
  * @property {AlertGroup[]} groups
+ * @property {Scope['matchers'][]} [seriesMatchers] the filter as it applies to `ALERTS`, which has no external labels
  * @property {import('./model.js').Alert[]} [alerts] instead of groups
  * @property {import('../alertmanager/model.js').Alerts & {error: string | null}} [alertmanager] those without a rule
  */
@@ -42,9 +43,10 @@ const SEVERITIES = /** @type {const} */ (['critical', 'warning', 'info']);
 const PAGE_SIZES = { failing: 5, firing: 50, pending: 15, ended: 10, others: 10 };
 const FIRST_PAGES = { firing: null, pending: null, ended: null, instances: null };
 const NO_GROUPINGS = ['', 'none', '__name__', 'alertname', 'alertstate'];
-const CLOSED = { rule: null, state: null, value: null, alert: null, instances: null };
+const CLOSED = { rule: null, state: null, value: null, alert: null, instances: null, ...NO_LINK };
 
 const StoryPanel = lazy(async () => (await import('./story.js')).StoryPanel);
+const LinkedAlert = lazy(async () => (await import('./linked.js')).LinkedAlert);
 const Received = lazy(async () => (await import('../alertmanager/received.js')).Received);
 const ReceivedGroups = lazy(async () => (await import('../alertmanager/received.js')).ReceivedGroups);
 
@@ -64,21 +66,31 @@ function groupingLabel() {
 }
 
 /**
- * The filter of the URL as a scope and as parameters for the node, or the reason why it cannot be read.
+ * The filter of the URL as parameters for the node, or the reason why it cannot be read.
  * @param {string} [value] narrows it to this value of the grouping label
  */
 function readFilter(value) {
-  const [search, severities] = [param('search'), params('severity')];
   try {
-    const name = groupingLabel();
-    const matchers = [...readMatchers(), ...name && value !== undefined ? [{ name, op: '=', value }] : []];
-    const match = matchers.length > 0 && selector('', matchers);
-    const filter = { 'match[]': match, search, severity: severities, alertmanager: session.value?.alertmanager };
-    return { scope: { matchers, search, severities }, filter };
+    const [matchers, name] = [readMatchers(), groupingLabel()];
+    const filter = {
+      'match[]': matchers.length > 0 && selector('', matchers), search: param('search'), severity: params('severity'),
+      grouped_as: name && value !== undefined && `${name}=${value}`, alertmanager: session.value?.alertmanager,
+    };
+    return { filter };
   } catch (error) {
-    const scope = { matchers: [], search, severities };
-    return { scope, filter: {}, unreadable: /** @type {Error} */ (error).message };
+    return { filter: {}, unreadable: /** @type {Error} */ (error).message };
   }
+}
+
+/**
+ * The same filter for the series `ALERTS`.
+ * @param {List | undefined} list @param {string} [value] that of the grouping label @returns {Scope}
+ */
+function scopeOf(list, value) {
+  const name = groupingLabel();
+  const grouping = name && value !== undefined ? [{ name, op: '=', value }] : [];
+  const matchers = [...list?.firing.seriesMatchers?.[0] ?? [], ...grouping];
+  return { matchers, search: param('search'), severities: params('severity') };
 }
 
 /** The parts of the URL that select the rows. @param {Params} filter */
@@ -303,7 +315,7 @@ function AlertTable({ list: { by, firing, pending, ended }, scope }) {
 }
 
 function OfRules() {
-  const { scope, filter, unreadable } = readFilter();
+  const { filter, unreadable } = readFilter();
   const view = readView(filter);
   const load = useLoad((signal) => {
     if (unreadable) throw new Error(unreadable);
@@ -311,13 +323,16 @@ function OfRules() {
   }, [view, unreadable], { live: 'alerts', delayMs: 100 });
   const list = unreadable ? undefined : load.data;
   const rows = useSteadyList({ ...load, data: list }, rowKeys,
-    (shown) => h('div', { class: 'card clipped' }, h(AlertTable, { list: shown, scope })));
+    (shown) => h('div', { class: 'card clipped' }, h(AlertTable, { list: shown, scope: scopeOf(shown) })));
   const [rule, fingerprint] = [param('rule'), param('alert')];
   const state = param('state').match(/^(pending|inactive)$/)?.[0] ?? 'firing';
-  const story = (rule || fingerprint) && h(StoryPanel, {
-    key: rule + fingerprint + state + param('value'), rule, fingerprint, state,
-    ...readFilter(param('value')), onClose: () => setParams(CLOSED, { push: true }),
-  });
+  const onClose = () => setParams(CLOSED, { push: true });
+  const link = { labels: param('labels'), fired: param('fired'), query: param('q') };
+  const story = link.labels ? h(LinkedAlert, { key: link.labels + link.fired, ...link, onClose })
+    : (rule || fingerprint) && h(StoryPanel, {
+      key: rule + fingerprint + state + param('value'), rule, fingerprint, state, onClose,
+      filter: readFilter(param('value')).filter, scope: scopeOf(list, param('value')),
+    });
   const staleNotice = useStaleNotice();
   return h(Fragment, null, staleNotice,
     list && h(Counts, list.firing),

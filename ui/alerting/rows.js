@@ -42,6 +42,8 @@ import { fixedLabels, hostOf, sinceOf, sourceKey, sourceLabels, valueQueryOf } f
  * @property {import('../alertmanager/model.js').Outcomes} [outcomes]
  */
 
+/** Removes the parameters that come from the link in a notification. */
+export const NO_LINK = { labels: null, fired: null, q: null };
 const COLUMNS = 6;
 const INSTANCES_PER_PAGE = 20;
 const OUTCOMES = /** @type {const} */ ({
@@ -61,7 +63,8 @@ function isOpened(rule, state, value = '') {
 
 /** @param {string} rule @param {string} state @param {Params} [more] */
 function openLink(rule, state, more) {
-  return hrefWith({ rule, state: state !== 'firing' && state, value: null, alert: null, instances: null, ...more });
+  const closed = { value: null, alert: null, instances: null, ...NO_LINK };
+  return hrefWith({ rule, state: state !== 'firing' && state, ...closed, ...more });
 }
 
 /**

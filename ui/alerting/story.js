@@ -24,8 +24,7 @@ import {
 /** @typedef {import('./model.js').Instances} Instances */
 /** @typedef {import('./model.js').Rule} Rule */
 /**
- * @typedef {{rule: string, fingerprint: string, state: string, filter: import('../core/state.js').Params,
- *   scope: import('./model.js').Scope}} Selection
+ * @typedef {{rule: string, fingerprint: string, state: string, filter: import('../core/state.js').Params}} Selection
  */
 /** @typedef {import('../alertmanager/model.js').Story} Delivery */
 /** @typedef {NonNullable<Awaited<ReturnType<typeof loadStory>>> & {delivery?: Delivery | null}} Story */
@@ -179,8 +178,8 @@ function outcome({ alerts: [first], total, commonLabels }, delivery) {
   ];
 }
 
-/** @param {Selection & {onClose: () => void}} props */
-export function StoryPanel({ onClose, ...selection }) {
+/** @param {Selection & {scope: import('./model.js').Scope, onClose: () => void}} props */
+export function StoryPanel({ scope, onClose, ...selection }) {
   const load = useLoad((signal) => loadStory(selection, signal), [selection], { live: 'alerts' });
   const delivery = useDelivery(load.data?.alerts.at(0));
   return h('div', { class: 'aside stack' }, loaded(load, (story) => {
@@ -191,7 +190,8 @@ export function StoryPanel({ onClose, ...selection }) {
     const { rule, alerts, total, commonLabels: labels } = story;
     const annotations = alerts.at(0)?.annotations ?? {};
     const summary = summaryOf(annotations);
-    const shown = [summary, runbookOf(annotations)];
+    // A sentence that begins with an address also makes a button, so a `runbook` with spaces stays readable.
+    const shown = [summary, annotations.runbook?.includes(' ') ? undefined : runbookOf(annotations)];
     const level = alerts.at(0)?.severity ?? severityLevel(rule.labels.severity);
     return h(Panel, { title: rule.name, status: h(Status, story), onClose },
       h('p', { class: 'muted linked' }, withLinks(summary)),
@@ -210,6 +210,6 @@ export function StoryPanel({ onClose, ...selection }) {
         annotations: Object.fromEntries(Object.entries(annotations).filter(([, text]) => !shown.includes(text))),
       }),
       h('h3', null, 'Last year'),
-      h(Calendar, { rule, level, ...selection.fingerprint ? { matchers: matchersOf(labels) } : selection.scope }));
+      h(Calendar, { rule, level, ...selection.fingerprint ? { matchers: matchersOf(labels) } : scope }));
   }));
 }

@@ -39,7 +39,7 @@ function eventsOf({ integrations, group }) {
 
 /** The group of an alert on each of its routes, with the receivers' answers. @param {Story} story */
 export function Groups({ routes, labels }) {
-  const link = href('notifications', { labels: matchersOfLabels(labels ?? {}).join(', ') });
+  const link = href('notifications', { labels: matchersOfLabels(labels ?? {}).join(', '), sent: true });
   return h(Fragment, null, routes.map((route) => [
     h('h3', null, 'Route to ', maySee('tenant') ? h('a', { href: link }, route.receiver) : route.receiver),
     h('p', { class: 'muted small' }, `Group ${formatLabels(route.groupLabels)}`,

@@ -10,8 +10,8 @@ import { call, request, session, useLoad } from '../core/api.js';
 import { formatLabels, parseMatchers } from '../core/promql.js';
 import { href, param, setParams } from '../core/state.js';
 import { Confirm, hasRole } from '../parts/actions.js';
-import { Empty, loaded, Notice, RowLink, Sign, table } from '../parts/content.js';
-import { Button, classes, SearchField } from '../parts/controls.js';
+import { Empty, LabelChips, loaded, Notice, RowLink, Sign, table } from '../parts/content.js';
+import { Button, Checkbox, classes, SearchField } from '../parts/controls.js';
 import { Card } from '../parts/figures.js';
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { BuiltInIsOff, ExternalNotice } from './external.js';
@@ -24,7 +24,7 @@ import { chips, MajorityNotice, MutedBy, timings, when } from './parts.js';
  * @typedef {{name: string,
  *   integrations: (Integration & {lastAttempt: import('./model.js').Attempt | null})[]}} Receiver
  * @typedef {{source: string | null, majority: boolean, route: Tree | null, receivers: Receiver[]}} Routing
- * @typedef {Pick<import('./model.js').Story, 'routes' | 'silencedBy' | 'inhibitedBy'>} Trial
+ * @typedef {Pick<import('./model.js').Story, 'routes' | 'silencedBy' | 'inhibitedBy' | 'labels' | 'dropped'>} Trial
  */
 
 /** @param {Tree} route */
@@ -61,18 +61,28 @@ function Branch({ route, inherited, trial }) {
       && h('ul', null, children.map((child) => h(Branch, { route: child, inherited: settings, trial }))));
 }
 
-/** @param {string} text @param {AbortSignal} signal @returns {Promise<Trial | null>} */
-async function tryLabels(text, signal) {
+/**
+ * @param {string} text @param {boolean} isSent the labels need neither external labels nor relabelling
+ * @param {AbortSignal} signal @returns {Promise<Trial | null>}
+ */
+async function tryLabels(text, isSent, signal) {
   const pairs = parseMatchers(text);
   if (!text || !pairs?.every(({ op }) => op === '=')) return null;
   const labels = JSON.stringify(Object.fromEntries(pairs.map(({ name, value }) => [name, value])));
-  return call('alertmanager/try', { labels }, { signal });
+  return call(isSent ? 'alertmanager/try' : 'alertmanager/story', { labels }, { signal });
+}
+
+/** @param {Trial} trial */
+function Arrival({ labels, dropped }) {
+  return dropped ? h(Notice, { level: 'warning' }, 'Goes nowhere: alert_relabel_configs drops it.')
+    : h('p', { class: 'muted small' }, 'The routes see ', h(LabelChips, { labels: labels ?? {} }));
 }
 
 /** @param {Routing} routing */
 function Routes({ route, receivers }) {
-  const text = param('labels');
-  const load = useLoad((signal) => tryLabels(text.trim(), signal), [text], { live: 'poll', delayMs: 250 });
+  const [text, isSent] = [param('labels'), Boolean(param('sent'))];
+  const load =
+    useLoad((signal) => tryLabels(text.trim(), isSent, signal), [text, isSent], { live: 'poll', delayMs: 250 });
   const outcome = (/** @type {Trial['routes'][0]} */ taken) => {
     const isVoid = receivers.some(({ name, integrations }) => name === taken.receiver && integrations.length === 0);
     return h(Notice, { level: isVoid || taken.mutedBy.length > 0 ? 'warning' : 'info' },
@@ -85,7 +95,11 @@ function Routes({ route, receivers }) {
       label: 'Try labels', placeholder: 'Try labels: severity=critical, team=shop', value: text,
       onInput: (labels) => setParams({ labels }),
     }),
-    text && loaded(load, (trial) => (trial ? [trial.routes.map(outcome), h(MutedBy, trial)]
+    text && h(Checkbox, {
+      label: 'Without external labels and relabelling, as for a posted alert', checked: isSent,
+      onChange: (sent) => setParams({ sent }),
+    }),
+    text && loaded(load, (trial) => (trial ? [h(Arrival, trial), trial.routes.map(outcome), h(MutedBy, trial)]
       : h('p', { class: 'muted' }, 'Write name=value, with commas between the labels.'))),
     route ? h('ul', { class: 'routes' }, h(Branch, { route, inherited: [], trial: load.data }))
       : h('p', { class: 'muted' }, 'This tenant uses the operator’s file, whose routes and receivers it may not see.'));

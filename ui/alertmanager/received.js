@@ -1,41 +1,32 @@
 /** The alerts that the built-in Alertmanager has, from rules and from outside. The node filters and pages them. */
 
-import { Fragment, h } from '../vendor/libs.js';
+import { Fragment, h, useEffect } from '../vendor/libs.js';
+import { AlertStory, findAlert } from '../alerting/linked.js';
 import { webLink } from '../alerting/model.js';
 import { ChangesButton, LabelsAndAnnotations, Panel, RunbookButton, SilenceButton } from '../alerting/panel.js';
-import { StoryPanel } from '../alerting/story.js';
 import { call, useLoad } from '../core/api.js';
-import { escapeRegex, formatLabels, selector } from '../core/promql.js';
+import { formatLabels } from '../core/promql.js';
 import { href, hrefWith, param, params, setParams } from '../core/state.js';
 import { Empty, loaded, severityLevel, Sign, useSteadyList } from '../parts/content.js';
 import { Button, classes, CopyButton } from '../parts/controls.js';
 import { Pages } from '../parts/params.js';
 import { Groups, verdictLines, Verdicts } from './delivery.js';
-import { matchersOfLabels } from './model.js';
+import { linkedLabels, matchersOfLabels } from './model.js';
 import { alertTable, Filters, groupTable, selection, when } from './parts.js';
 
 /** @type {import('../parts/params.js').Options} */
 const STATES = [['', 'Firing'], ['active', 'Not muted'], ['suppressed', 'Muted'], ['resolved', 'Ended']];
 
-/** Several alerts of a rule may become one by relabelling. */
-const MAX_CANDIDATES = 5;
-
 /**
- * The alert of a rule that the Alertmanager has under these labels. It lacks the external ones among them.
+ * The alert of a rule that the Alertmanager has received. Its link has the labels from before relabelling.
  * @param {import('./model.js').Alert} received @param {AbortSignal} signal
  */
-async function findOrigin({ labels, fingerprint }, signal) {
+async function findOrigin({ generatorURL = '', fingerprint }, signal) {
+  const labels = linkedLabels(new URLSearchParams(generatorURL.split('?')[1]));
   if (!labels.alertname) return undefined;
-  const matchers = Object.entries(labels).map(([name, value]) =>
-    (name === 'alertname' ? { name, op: '=', value } : { name, op: '=~', value: `${escapeRegex(value)}|` }));
-  /** @type {import('../alerting/model.js').Instances} */
-  const { alerts } = await call('alerting/instances',
-    { 'match[]': selector('', matchers), state: ['firing', 'inactive'], limit: MAX_CANDIDATES }, { signal });
-  for (const alert of alerts) {
-    const story = await call('alertmanager/story', { labels: JSON.stringify(alert.labels) }, { signal });
-    if (story.alert?.fingerprint === fingerprint) return alert;
-  }
-  return undefined;
+  // Another cluster may have posted the alert, with a link of the same form.
+  const story = await call('alertmanager/story', { labels: JSON.stringify(labels) }, { signal });
+  return story.alert?.fingerprint === fingerprint ? findAlert(labels, signal) : undefined;
 }
 
 /** An alert of a rule has the same panel as in the list of rules. @param {{fingerprint: string}} props */
@@ -46,10 +37,7 @@ function AlertPanel({ fingerprint }) {
     return { ...story, origin: story.alert && await findOrigin(story.alert, signal) };
   }, [], { live: 'poll' });
   const onClose = () => setParams({ alert: null }, { push: true });
-  if (load.data?.origin) {
-    const [{ rule, fingerprint: own }, scope] = [load.data.origin, { matchers: [], search: '', severities: [] }];
-    return h(StoryPanel, { rule, fingerprint: own, state: 'firing', filter: {}, scope, onClose });
-  }
+  if (load.data?.origin) return h(AlertStory, { alert: load.data.origin, onClose });
   return h('div', { class: 'aside stack' }, loaded(load, (story) => {
     if (!story.alert) return h(Panel, { title: 'The alert is gone', status: null, onClose }, h(Verdicts, story));
     const { labels, annotations, startsAt, endsAt, generatorURL } = story.alert;
@@ -67,17 +55,31 @@ function AlertPanel({ fingerprint }) {
   }));
 }
 
+/**
+ * After the link in a notification, opens the receiver's only alert. If none fires, it looks among those that ended.
+ * @param {import('../core/api.js').Load<import('./model.js').Alerts>} load
+ */
+function useNotifiedAlert({ data, loading }) {
+  useEffect(() => {
+    if (!param('open') || !data || loading) return;
+    if (data.total === 0 && data.counts.resolved > 0) setParams({ state: 'resolved' });
+    else setParams({ open: null, alert: data.total === 1 && data.alerts[0].fingerprint });
+  }, [data, loading]);
+}
+
 export function Received() {
   const [receiver, fingerprint, match] = [param('receiver'), param('alert'), params('match')];
   const { inputs, query } = selection(STATES);
   /** @type {import('../core/api.js').Load<import('./model.js').Alerts>} */
   const load = useLoad((signal) => call('alertmanager/alerts', { ...query(), receiver }, { signal }),
     [inputs, receiver], { live: 'poll', delayMs: 250 });
+  useNotifiedAlert(load);
   const list = useSteadyList(load, ({ alerts }) => alerts.map((alert) => alert.fingerprint),
     ({ alerts, total }) => h('div', { class: 'card clipped' },
       total > 0 ? alertTable('Received alerts', alerts, (alert) => hrefWith({ alert: alert.fingerprint }))
         : h(Empty, { title: 'No alert to show' },
-          h('p', null, 'It gets the alerts of rules once they fire, and those posted to /alertmanager/api/v2/alerts.')),
+          h('p', null, 'It gets the alerts of rules once they fire, and those posted to /alertmanager/api/v2/alerts.'),
+          h('p', null, h('a', { href: href('alerts', { show: 'ended' }) }, 'See what ended in the last hour'))),
       h(Pages, { total })));
   return h(Fragment, null,
     h(Filters, { label: 'Filter alerts', states: STATES, counts: load.data?.counts },

@@ -5,7 +5,8 @@
  * *Not here:* the redirects from their paths, which the node sends.
  */
 
-import { formatMatcher, parseMatchers } from '../core/promql.js';
+import { linkedLabels } from '../alertmanager/model.js';
+import { formatLabels, formatMatcher, parseMatchers } from '../core/promql.js';
 import { parseDuration, parseTime, toRfc3339 } from '../core/time.js';
 
 /** @param {URLSearchParams} old @param {URLSearchParams} query */
@@ -45,6 +46,8 @@ function translateAlertmanager(hash, query) {
     query.set('view', 'received');
     // Templates get the name quoted as a regular expression.
     if (receiver) query.set('receiver', receiver.replace(/\\(.)/g, '$1'));
+    // Only the link in a notification names a receiver, and its reader wants the alert.
+    if (receiver) query.set('open', '1');
     return 'alerts';
   }
   const [silence, action] = id.split('/');
@@ -57,8 +60,16 @@ function translateAlertmanager(hash, query) {
 
 /** The relative link that replaces an old one. @param {URL} url */
 export function translateLink({ searchParams, hash }) {
-  const query = new URLSearchParams([...searchParams].filter(([name]) => !/^g\d+\./.test(name)));
+  const query = new URLSearchParams([...searchParams].filter(([name]) => !/^(g\d+\.|l\.|fired$)/.test(name)));
   if (hash.startsWith('#/')) return `./${translateAlertmanager(hash, query)}?${query}`.replace(/\?$/, '');
+  const fired = searchParams.get('fired') ?? '';
+  // The time comes last, so a link that a receiver has cut off opens the query.
+  if (/^\d{13}$/.test(fired)) {
+    query.set('labels', formatLabels(linkedLabels(searchParams)));
+    query.set('fired', new Date(Number(fired)).toISOString());
+    query.set('q', searchParams.get('g0.expr') ?? '');
+    return `./alerts?${query}`;
+  }
   translateGraph(searchParams, query);
   return `./explore?${query}`;
 }

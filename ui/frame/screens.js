@@ -54,7 +54,7 @@ export const SCREENS = [
     name: 'alerts', title: 'Alerts', section: 'Alerting', icon: 'bell', key: 'a', tab: true, scope: 'team',
     files: ['alerting/alerts.js', 'alerting/rows.js', 'parts/params.js', 'parts/actions.js', ...ALERTING],
     later: [
-      'alerting/story.js', 'alerting/panel.js', 'parts/figures.js', ...GRAPHS,
+      'alerting/story.js', 'alerting/linked.js', 'alerting/panel.js', 'parts/figures.js', ...GRAPHS,
       'alertmanager/received.js', 'alertmanager/delivery.js', 'alertmanager/model.js', 'alertmanager/parts.js',
     ],
   },

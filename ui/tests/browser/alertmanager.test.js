@@ -7,7 +7,9 @@ import { createServer } from 'node:http';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { after } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
+import { loseAnswer, steady } from '../support/incident.js';
 import { eventually } from '../support/node.js';
 
 const server = createServer(({ url }, response) =>
@@ -22,12 +24,22 @@ writeFileSync(file, JSON.stringify({
   global: { resolve_timeout: '1h' },
   route: {
     receiver: 'chat', group_by: ['alertname'], group_wait: '0s',
-    routes: [{ matchers: ['severity="critical"'], receiver: 'pager', repeat_interval: '1h' }],
+    routes: [
+      { matchers: ['severity="critical"'], receiver: 'pager', repeat_interval: '1h' },
+      { matchers: ['region="eu"', 'team="db"'], receiver: 'pager' },
+    ],
   },
   inhibit_rules: [{ source_matchers: ['alertname="NodeDown"'], target_matchers: ['alertname="Slow"'] }],
   receivers: ['pager', 'chat'].map((name) =>
     ({ name, webhook_configs: [{ url: `http://127.0.0.1:${port}/${name}` }] })),
 }));
+
+const alerting = {
+  alert_relabel_configs: [
+    { source_labels: ['host'], regex: '(.+)', target_label: 'host', replacement: '$1.example' },
+    { source_labels: ['team'], regex: 'none', action: 'drop' },
+  ],
+};
 
 const { node, pageTest } = suite(async (node) => {
   const annotations = { runbook_url: 'https://wiki.example/d', summary: 'See https://status.example/a, or file:///a' };
@@ -42,7 +54,7 @@ const { node, pageTest } = suite(async (node) => {
   await node.fetch('/alertmanager/api/v2/alerts',
     { method: 'POST', headers: { 'Content-Type': 'application/json' }, body });
   await eventually('both receivers have answered', async () => await lastAttempts() === 2);
-}, { config: { alertmanager: { config_file: file }, external_labels: { region: 'eu' } } });
+}, { config: { alertmanager: { config_file: file }, alerting, external_labels: { region: 'eu' } } });
 
 pageTest('an alert of a rule is silenced by keyboard, and the silence is changed and expired', async (page) => {
   const button = (/** @type {string} */ name) => page.getByRole('button', { name, exact: true }).last();
@@ -128,4 +140,174 @@ pageTest('rows and groups show what reached each receiver, and an alert is ackno
   await page.getByLabel('Author').fill('Ada');
   await page.getByRole('button', { name: 'Save the silence' }).click();
   await page.getByText('or with its alerts').waitFor();
+});
+
+/** Calls API v2, as amtool would. @param {string} tenant @param {string} path @param {object} [body] to post */
+async function api(tenant, path, body) {
+  const post = body && { method: 'POST', headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) };
+  const text = await (await node.fetch(`/alertmanager/api/v2/${path}`, { tenant, ...post })).text();
+  return text && JSON.parse(text);
+}
+
+/** Creates or changes a silence, and returns it. @param {string} tenant @param {object} [fields] */
+async function colleagueSaves(tenant, fields) {
+  const { silenceID } = await api(tenant, 'silences', {
+    matchers: [{ name: 'job', value: 'db', isRegex: false }], createdBy: 'Bo', comment: 'Upgrade',
+    startsAt: new Date(), endsAt: new Date(Date.now() + 3_600_000), ...fields,
+  });
+  return api(tenant, `silence/${silenceID}`);
+}
+
+/** @param {string} tenant @returns {Promise<any[]>} */
+function activeSilences(tenant) {
+  return api(tenant, 'silences?expired=false');
+}
+
+pageTest('a silence that is limited to what fires now still mutes an alert that began after it', async (page) => {
+  const { id } = await colleagueSaves('now');
+  await page.goto(`silences?t=now&id=${id}&edit=1`);
+  // An acknowledgement tolerates a second between its start and an alert.
+  await sleep(1100);
+  await api('now', 'alerts', [{ labels: { alertname: 'Late', job: 'db' } }]);
+  await page.getByLabel('Only what fires now').check();
+  await page.getByRole('button', { name: 'Save the silence' }).click();
+  await page.getByText('or with its alerts').waitFor();
+  assert.equal((await api('now', 'alerts'))[0].status.state, 'suppressed');
+});
+
+pageTest('saving, extending and expiring do not undo the change of a colleague', async (page) => {
+  const button = (/** @type {string} */ name) => page.getByRole('button', { name, exact: true }).last();
+  // The panel must not poll, or it might show the colleague's change first.
+  await page.clock.setFixedTime(Date.now());
+  const first = await colleagueSaves('both');
+  await page.goto(`silences?t=both&id=${first.id}&edit=1`);
+  await page.getByLabel('Reason').fill('Mine');
+  const longer = await colleagueSaves('both', { ...first, endsAt: new Date(Date.now() + 7_200_000) });
+  await button('Save the silence').click();
+  await page.getByText('was changed in the meantime').waitFor();
+  assert.equal(await page.getByLabel('Reason').inputValue(), 'Mine');
+  assert.deepEqual(await activeSilences('both'), [longer]);
+
+  await page.getByRole('link', { name: 'Cancel' }).click();
+  await button('Expire').click();
+  const reworded = await colleagueSaves('both', { ...longer, comment: 'Still needed' });
+  await button('Expire').click();
+  await page.getByRole('dialog').getByText('was changed in the meantime').waitFor();
+  await button('Cancel').click();
+  await page.getByRole('paragraph').filter({ hasText: 'Still needed' }).waitFor();
+
+  const matchers = [...first.matchers, { name: 'pod', value: 'a', isRegex: false }];
+  const narrower = await colleagueSaves('both', { ...reworded, matchers });
+  await button('Extend').click();
+  await button('By 1h').click();
+  await page.getByRole('link', { name: 'Silence again' }).waitFor();
+  await page.getByText('expired or replaced in the meantime').waitFor();
+  assert.deepEqual(await activeSilences('both'), [narrower]);
+}, { allow: [/status of 409/] });
+
+pageTest('a silence is saved once although the answer is lost', async (page) => {
+  const save = page.getByRole('button', { name: 'Save the silence' });
+  const saveAndLose = async (/** @type {string} */ job) => {
+    await page.goto(`silences?t=lost&new=1&match=job="${job}"&why=Upgrade`);
+    await page.getByLabel('Author').fill('Ada');
+    await loseAnswer(page, /v2\/silences/);
+    await save.click();
+    await page.getByText('The node does not answer').waitFor();
+  };
+  await saveAndLose('a');
+  await save.click();
+  await page.getByRole('link', { name: 'Edit' }).waitFor();
+  assert.equal((await activeSilences('lost')).length, 1);
+
+  await saveAndLose('b');
+  await page.reload();
+  await page.getByRole('button', { name: '4h' }).click();
+  await save.click();
+  await page.getByText('an earlier attempt has saved this silence').waitFor();
+  assert.equal((await activeSilences('lost')).length, 2);
+}, { allow: [/ERR_FAILED/, /status of 409/] });
+
+pageTest('each form of a silence keeps its draft over a reload', async (page) => {
+  const reason = page.getByLabel('Reason');
+  for (const job of ['a', 'b']) {
+    await page.goto(`silences?new=1&match=job="${job}"`);
+    await reason.pressSequentially(`Moving ${job}`);
+  }
+  await page.reload();
+  assert.equal(await reason.inputValue(), 'Moving b');
+  await page.goto('silences?new=1&match=job="a"');
+  assert.equal(await reason.inputValue(), 'Moving a');
+});
+
+pageTest('labels are tried with the external labels and the relabelling of an alert', async (page) => {
+  await page.goto('notifications');
+  await page.getByLabel('Try labels').fill('team=none');
+  await page.getByText('alert_relabel_configs drops it').waitFor();
+  await page.getByLabel('Try labels').fill('team=db');
+  await page.getByText('Goes to pager').waitFor();
+  await page.getByLabel('Without external labels').check();
+  await page.getByText('Goes to chat').waitFor();
+});
+
+pageTest('alerts are filtered by an external label, and keep their history', async (page) => {
+  await page.goto('alerts?match=region="eu"');
+  await page.getByRole('link', { name: 'DiskFull' }).click();
+  await page.getByText(/It fired on \d.day/).waitFor();
+  await page.goto('alerts?match=region!="eu"&search=DiskFull');
+  await page.getByText('No firing alert passes the filter').waitFor();
+});
+
+/** Makes two hosts fire in a tenant, and returns the link of the second. @param {string} tenant */
+async function fireHosts(tenant) {
+  await node.write([steady('load', { host: 'a' }, 5), steady('load', { host: 'b' }, 7)], tenant);
+  await node.setRules('hosts', hostRules(1), tenant);
+  await eventually('both fire', async () => (await api(tenant, 'alerts')).length === 2);
+  const [second] = await api(tenant, 'alerts?filter=host="b.example"');
+  return second.generatorURL.replace(/^.*?\/graph/, `${node.url}/graph`);
+}
+
+/** @param {number} threshold */
+function hostRules(threshold) {
+  const annotations = { summary: '{{ $labels.host }} is busy' };
+  const rule = { alert: 'Busy', expr: `load > ${threshold}`, labels: { team: 'db' }, annotations };
+  return { name: 'hosts', interval: '1s', rules: [rule] };
+}
+
+pageTest('the link of an alert opens that alert, also after its rule has changed or gone', async (page) => {
+  const panel = page.getByRole('region', { name: 'Busy' });
+  const link = await fireHosts('links');
+  await page.goto(link);
+  await panel.getByText('b is busy').waitFor();
+  await node.setRules('hosts', hostRules(2), 'links');
+  await page.goto(link);
+  await panel.getByText('b is busy').waitFor();
+  await panel.getByRole('group', { name: /^Graph of Busy/ }).waitFor();
+
+  await node.fetch('/prometheus/config/v1/rules/hosts', { method: 'DELETE', tenant: 'links' });
+  await eventually('both have ended', async () => (await node.get('query?query=ALERTS', 'links')).result.length === 0);
+  const [values] = await Promise.all([
+    page.waitForResponse((response) => /^query=(%28)?load/.test(response.request().postData() ?? '')
+      && response.url().endsWith('query_range')),
+    page.goto(link),
+  ]);
+  await panel.getByText('no longer active').waitFor();
+  await panel.getByRole('group', { name: /^Graph of Busy/ }).waitFor();
+  assert.deepEqual((await values.json()).data.result.map((/** @type {any} */ { metric }) => metric.host), ['b']);
+  await checkScreen(page, 'past alert');
+});
+
+pageTest('a relabelled alert has its graph, and the link of a receiver finds it after its end', async (page) => {
+  const panel = page.getByRole('region', { name: 'Busy' });
+  await fireHosts('ended');
+  const firing = async () => (await api('ended', 'alerts')).length;
+  for (const [threshold, count] of [[6, 1], [9, 0]]) {
+    await node.setRules('hosts', hostRules(threshold), 'ended');
+    await eventually('an alert has ended', async () => await firing() === count);
+    await page.goto(`${node.url}/alertmanager/t/ended/#/alerts?receiver=pager`);
+    if (count === 0) await page.getByRole('row', { name: /Ended.*b\.example/ }).getByRole('link').click();
+    await panel.getByRole('group', { name: /^Graph of Busy/ }).waitFor();
+    await panel.getByText('b is busy').waitFor();
+  }
+  await page.goto(`${node.url}/alertmanager/t/ended`);
+  await page.getByRole('heading', { name: 'Alerts', exact: true }).waitFor();
 });

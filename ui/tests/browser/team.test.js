@@ -67,7 +67,6 @@ for (const [team, viewport] of Object.entries({ shop: DESKTOP, billing: PHONE })
   pageTest(`a person goes from a page to its acknowledgement, at ${viewport.width} pixels`, async (page) => {
     const { pathname, search } = new URL(pageOf(team)?.generatorURL ?? '');
     await page.goto(pathname + search);
-    await page.getByRole('link', { name: 'Open the alert LongQueue' }).click();
     await page.getByRole('link', { name: 'Acknowledge', exact: true }).click();
     await page.getByText('It matches 1 firing alert').waitFor();
     await page.getByRole('button', { name: 'Save the silence' }).click();

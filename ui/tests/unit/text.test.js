@@ -152,7 +152,7 @@ test('links of Prometheus and Alertmanager are translated', () => {
   assert.equal(translate('?g0.expr=a&g0.display_mode=heatmap&g0.end_input=2026-12-22+12:00:00&g0.res_step=30'),
     './explore?q=a&view=heatmap&from=2026-12-22T11:00:00Z&to=2026-12-22T12:00:00Z&step=30');
   assert.match(translate('?g0.expr=a&g0.range_input=999999y&g0.end_input=2026-12-22'), /from=1970-01-01T/);
-  assert.equal(translate('#/alerts?receiver=a%5C.b'), './alerts?view=received&receiver=a.b');
+  assert.equal(translate('#/alerts?receiver=a%5C.b'), './alerts?view=received&receiver=a.b&open=1');
   assert.equal(translate('#/alerts?filter={job%3D"a"}'), './alerts?match=job="a"&view=received');
   assert.equal(translate('#/alerts?filter={job'), './alerts?match={job&view=received');
   assert.equal(translate('#/silences/42'), './silences?id=42');
