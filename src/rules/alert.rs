@@ -20,6 +20,8 @@ use metrolith_promql::exec::column::Sample;
 pub const ALERT_NAME: &str = "alertname";
 /// Metric that lists the active alerts.
 pub const ALERTS: &str = "ALERTS";
+/// Label of [`ALERTS`] that says whether an alert is pending or firing.
+pub const ALERT_STATE: &str = "alertstate";
 /// Metric whose value is the time an alert became active.
 pub const ALERTS_FOR_STATE: &str = "ALERTS_FOR_STATE";
 /// How long a resolved alert is retained, in case an Alertmanager missed the resolution.
@@ -151,7 +153,7 @@ pub fn alert_series(name: &str, rule_labels: &BTreeMap<String, String>, alerts: 
         builder.set(ALERT_NAME, name);
         let mut for_state_builder = builder.clone();
         let state = alert.state().as_str();
-        let labels = builder.set(METRIC_NAME, ALERTS).set("alertstate", state).build();
+        let labels = builder.set(METRIC_NAME, ALERTS).set(ALERT_STATE, state).build();
         series.push(RuleSample { labels, value: Sample::Float(1.0) });
         let labels = for_state_builder.set(METRIC_NAME, ALERTS_FOR_STATE).build();
         series.push(RuleSample { labels, value: Sample::Float(alert.active_at.div_euclid(1000) as f64) });

@@ -327,8 +327,8 @@ function OfRules() {
   const [rule, fingerprint] = [param('rule'), param('alert')];
   const state = param('state').match(/^(pending|inactive)$/)?.[0] ?? 'firing';
   const onClose = () => setParams(CLOSED, { push: true });
-  const link = { labels: param('labels'), fired: param('fired'), query: param('q') };
-  const story = link.labels ? h(LinkedAlert, { key: link.labels + link.fired, ...link, onClose })
+  const link = { fingerprint, fired: param('fired'), query: param('q') };
+  const story = link.fired ? h(LinkedAlert, { key: fingerprint + link.fired, ...link, onClose })
     : (rule || fingerprint) && h(StoryPanel, {
       key: rule + fingerprint + state + param('value'), rule, fingerprint, state, onClose,
       filter: readFilter(param('value')).filter, scope: scopeOf(list, param('value')),

@@ -1,8 +1,8 @@
 /** The panel that the link in a notification opens: that of the alert, or what `ALERTS` still knows of it. */
 
 import { h, useState } from '../vendor/libs.js';
-import { call, MAX_ROWS, useLoad } from '../core/api.js';
-import { formatLabels, labelValue, parseMatchers } from '../core/promql.js';
+import { call, useLoad } from '../core/api.js';
+import { formatLabels, labelValue } from '../core/promql.js';
 import { href, now, rangeParams } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
 import { queryRange, stepOf } from '../graph/data.js';
@@ -25,12 +25,12 @@ function differences(some, others) {
   return Object.entries(some).filter(([name, value]) => labelValue(others, name) !== value).length;
 }
 
-/** The alert with exactly these labels, while the ruler has it. @param {Labels} labels @param {AbortSignal} signal */
-export async function findAlert(labels, signal) {
+/** The alert, while the ruler has it. @param {string} fingerprint @param {AbortSignal} signal */
+export async function findAlert(fingerprint, signal) {
   /** @type {import('./model.js').Instances} */
-  const { alerts } = await call('alerting/instances',
-    { 'match[]': formatLabels(labels), state: ['firing', 'pending', 'inactive'], limit: MAX_ROWS }, { signal });
-  return alerts.find((alert) => differences(alert.labels, labels) + differences(labels, alert.labels) === 0);
+  const { alerts } =
+    await call('alerting/instances', { fingerprint, state: ['firing', 'pending', 'inactive'] }, { signal });
+  return alerts.at(0);
 }
 
 /** @param {{alert: import('./model.js').Alert, onClose: () => void}} props */
@@ -91,14 +91,15 @@ function PastAlert({ onClose, ...link }) {
     h(LabelsAndAnnotations, { labels, annotations: {} }));
 }
 
-/** @param {{labels: string, fired: string, query: string, onClose: () => void}} props as the URL has them */
-export function LinkedAlert({ labels: text, fired, query, onClose }) {
+/** @param {{fingerprint: string, fired: string, query: string, onClose: () => void}} props as the URL has them */
+export function LinkedAlert({ fingerprint, fired, query, onClose }) {
   const load = useLoad(async (signal) => {
-    const labels = Object.fromEntries(parseMatchers(text)?.map(({ name, value }) => [name, value]) ?? []);
-    if (!labels.alertname || !query || Number.isNaN(secondsOf(fired))) {
-      throw new Error('The link lacks the alert’s name, query or time. It may have been cut off.');
-    }
-    return { labels, alert: await findAlert(labels, signal) };
+    if (!fingerprint || !query) throw new Error('The link lacks the alert or its query. It may have been cut off.');
+    const alert = await findAlert(fingerprint, signal);
+    /** @type {{labels: Labels | null}} */
+    const { labels } = alert ?? await call('alerting/past_alert', { fingerprint, fired }, { signal });
+    if (!labels) throw new Error('The series ALERTS do not have this alert. Check the tenant, and its retention.');
+    return { labels, alert };
   }, [], { live: 'alerts' });
   if (load.data?.alert) return h(AlertStory, { alert: load.data.alert, onClose });
   return h('div', { class: 'aside stack' },

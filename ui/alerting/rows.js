@@ -43,7 +43,7 @@ import { fixedLabels, hostOf, sinceOf, sourceKey, sourceLabels, valueQueryOf } f
  */
 
 /** Removes the parameters that come from the link in a notification. */
-export const NO_LINK = { labels: null, fired: null, q: null };
+export const NO_LINK = { fired: null, q: null };
 const COLUMNS = 6;
 const INSTANCES_PER_PAGE = 20;
 const OUTCOMES = /** @type {const} */ ({

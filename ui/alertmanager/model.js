@@ -42,12 +42,6 @@ export function isAcknowledgement({ annotations }) {
   return annotations?.until?.toLowerCase() === 'resolved';
 }
 
-/** The labels of the alert that a `generatorURL` of Metrolith names. @param {URLSearchParams} query */
-export function linkedLabels(query) {
-  const pairs = [...query].filter(([name]) => name.startsWith('l.'));
-  return Object.fromEntries(pairs.map(([name, value]) => [name.slice(2), value]));
-}
-
 /** Matchers as the URL holds them. @param {Labels} labels */
 export function matchersOfLabels(labels) {
   return matchersOf(labels).map(formatMatcher);

@@ -11,22 +11,23 @@ import { Empty, loaded, severityLevel, Sign, useSteadyList } from '../parts/cont
 import { Button, classes, CopyButton } from '../parts/controls.js';
 import { Pages } from '../parts/params.js';
 import { Groups, verdictLines, Verdicts } from './delivery.js';
-import { linkedLabels, matchersOfLabels } from './model.js';
+import { matchersOfLabels } from './model.js';
 import { alertTable, Filters, groupTable, selection, when } from './parts.js';
 
 /** @type {import('../parts/params.js').Options} */
 const STATES = [['', 'Firing'], ['active', 'Not muted'], ['suppressed', 'Muted'], ['resolved', 'Ended']];
 
 /**
- * The alert of a rule that the Alertmanager has received. Its link has the labels from before relabelling.
+ * The alert of a rule that the Alertmanager has received. Its link has the fingerprint from before relabelling.
  * @param {import('./model.js').Alert} received @param {AbortSignal} signal
  */
 async function findOrigin({ generatorURL = '', fingerprint }, signal) {
-  const labels = linkedLabels(new URLSearchParams(generatorURL.split('?')[1]));
-  if (!labels.alertname) return undefined;
+  const own = /&alert=([\da-f]{16})&/.exec(generatorURL)?.[1];
+  const alert = own && await findAlert(own, signal);
+  if (!alert) return undefined;
   // Another cluster may have posted the alert, with a link of the same form.
-  const story = await call('alertmanager/story', { labels: JSON.stringify(labels) }, { signal });
-  return story.alert?.fingerprint === fingerprint ? findAlert(labels, signal) : undefined;
+  const story = await call('alertmanager/story', { labels: JSON.stringify(alert.labels) }, { signal });
+  return story.alert?.fingerprint === fingerprint ? alert : undefined;
 }
 
 /** An alert of a rule has the same panel as in the list of rules. @param {{fingerprint: string}} props */

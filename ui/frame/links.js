@@ -5,8 +5,7 @@
  * *Not here:* the redirects from their paths, which the node sends.
  */
 
-import { linkedLabels } from '../alertmanager/model.js';
-import { formatLabels, formatMatcher, parseMatchers } from '../core/promql.js';
+import { formatMatcher, parseMatchers } from '../core/promql.js';
 import { parseDuration, parseTime, toRfc3339 } from '../core/time.js';
 
 /** @param {URLSearchParams} old @param {URLSearchParams} query */
@@ -60,12 +59,12 @@ function translateAlertmanager(hash, query) {
 
 /** The relative link that replaces an old one. @param {URL} url */
 export function translateLink({ searchParams, hash }) {
-  const query = new URLSearchParams([...searchParams].filter(([name]) => !/^(g\d+\.|l\.|fired$)/.test(name)));
+  const query = new URLSearchParams([...searchParams].filter(([name]) => !/^(g\d+\.|alert$|fired$)/.test(name)));
   if (hash.startsWith('#/')) return `./${translateAlertmanager(hash, query)}?${query}`.replace(/\?$/, '');
   const fired = searchParams.get('fired') ?? '';
   // The time comes last, so a link that a receiver has cut off opens the query.
   if (/^\d{13}$/.test(fired)) {
-    query.set('labels', formatLabels(linkedLabels(searchParams)));
+    query.set('alert', searchParams.get('alert') ?? '');
     query.set('fired', new Date(Number(fired)).toISOString());
     query.set('q', searchParams.get('g0.expr') ?? '');
     return `./alerts?${query}`;

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::messages::OpenAlert;
 use crate::replicated::alert::Alert;
 use crate::replicated::definition::{Definition, GroupKey};
+use crate::replicated::log::fingerprint;
 use crate::ruler::evaluation::RuleEvaluator;
 use metrolith_env::CLOCK_TOLERANCE_MS;
 use metrolith_model::cold::CollectTree;
@@ -178,8 +179,8 @@ pub(super) fn with_checked_tenant(labels: &Labels, tenant: &TenantId, definition
 }
 
 /// The link of a notification. It begins as that of Prometheus, which other programs parse. A browser sends no tenant,
-/// so the link names it for the page. It names the alert by its labels and the time at which it fired, because those
-/// also find it in `ALERTS` after it has ended or its rule has changed.
+/// so the link names it for the page. It names the alert by its fingerprint and the time at which it fired, which also
+/// find it in `ALERTS` after it has ended. The labels themselves would tell a receiver what relabelling has removed.
 pub(super) fn generator_url(
     external_url: &str,
     expr: &str,
@@ -192,8 +193,7 @@ pub(super) fn generator_url(
     if *tenant != TenantId::anonymous() {
         url = format!("{url}&t={}", encode(tenant.as_str()));
     }
-    url.extend(labels.iter().map(|(name, value)| format!("&l.{}={}", encode(name), encode(value))));
-    format!("{url}&fired={fired_at}")
+    format!("{url}&alert={:016x}&fired={fired_at}", fingerprint(labels))
 }
 
 #[cfg(test)]
@@ -247,8 +247,9 @@ mod tests {
     fn a_link_names_its_alert_and_a_tenant_other_than_the_default() {
         let labels = Labels::from_pairs([("job", "a&b")]);
         let link = |tenant| generator_url("http://m", "a+1", &TenantId::new(tenant).unwrap(), &labels, 5);
-        assert_eq!(link("anonymous"), "http://m/graph?g0.expr=a%2B1&g0.tab=1&l.job=a%26b&fired=5");
-        assert_eq!(link("team-a"), "http://m/graph?g0.expr=a%2B1&g0.tab=1&t=team%2Da&l.job=a%26b&fired=5");
+        let alert = format!("alert={:016x}&fired=5", fingerprint(&labels));
+        assert_eq!(link("anonymous"), format!("http://m/graph?g0.expr=a%2B1&g0.tab=1&{alert}"));
+        assert_eq!(link("team-a"), format!("http://m/graph?g0.expr=a%2B1&g0.tab=1&t=team%2Da&{alert}"));
     }
 
     #[test]

@@ -797,6 +797,16 @@ paths:
       responses: *object_replies
   /api/v1/alerting/instances:
     get: {tags: [rules], operationId: alert_instances, summary: 'One page of the matching alerts, most urgent first, and the labels that all of them share', parameters: [*p_tenant, *p_alert_match, *p_grouped_as, *p_alert_state, *p_alert_severity, *p_alert_search, *p_alertmanager, *p_alert_fingerprint, *p_rule, *p_offset, *p_page], responses: *object_replies}
+  /api/v1/alerting/past_alert:
+    get:
+      tags: [rules]
+      operationId: past_alert
+      summary: 'The `labels` of the alert that a `generatorURL` names, from the series `ALERTS`; null if they have none'
+      parameters:
+      - *p_tenant
+      - {name: fingerprint, in: query, required: true, description: The `alert` of the link, schema: {type: string}}
+      - {name: fired, in: query, required: true, description: When the alert began to fire, schema: {$ref: '#/components/schemas/Time'}}
+      responses: *object_replies
   /api/v1/alerting/rules:
     get:
       tags: [rules]

@@ -38,7 +38,7 @@ const POLICY_HEADER: &str = "x-prom-label-policy";
 const PARAMETERS: [&str; 3] = ["extra_label", "extra_filters[]", "extra_filters"];
 const MAX_EXTRA_LABELS: usize = 64;
 /// The routes that apply a filter, or tell nothing of any series.
-const ROUTES: [&str; 22] = [
+const ROUTES: [&str; 23] = [
     "/query",
     "/query_range",
     "/query_exemplars",
@@ -57,6 +57,7 @@ const ROUTES: [&str; 22] = [
     "/format_query",
     "/parse_query",
     "/alerting/parse_fields",
+    "/alerting/past_alert",
     "/features",
     "/openapi.yaml",
     "/status/buildinfo",

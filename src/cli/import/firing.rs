@@ -11,11 +11,9 @@ use super::source::ImportSource;
 use metrolith_alerting::ruler::carried_alerts::FiringAlert;
 use metrolith_env::memory::Memory;
 use metrolith_model::{Labels, METRIC_NAME, TimeRange, is_stale};
-use metrolith_rules::alert::{ALERTS, ALERTS_FOR_STATE, AlertState};
+use metrolith_rules::alert::{ALERT_STATE, ALERTS, ALERTS_FOR_STATE, AlertState};
 use metrolith_transfer::Series;
 use metrolith_transfer::tsdb::Subset;
-
-const STATE_LABEL: &str = "alertstate";
 
 /// Returns the alerts whose last sample in `range` says that they fire.
 pub(super) fn find(
@@ -42,11 +40,11 @@ pub(super) fn find(
 fn firing(newest: &BTreeMap<Labels, (i64, f64)>) -> Vec<FiringAlert> {
     let mut alerts = Vec::new();
     for (series, &(seen_at, value)) in newest {
-        let labels = series.to_builder().remove(METRIC_NAME).remove(STATE_LABEL).build();
+        let labels = series.to_builder().remove(METRIC_NAME).remove(ALERT_STATE).build();
         let for_state = newest.get(&labels.with(METRIC_NAME, ALERTS_FOR_STATE));
         // A restart of Prometheus writes no stale marker. An alert that is pending again has a newer age.
         let is_current = !is_stale(value) && for_state.is_none_or(|(t, _)| *t <= seen_at);
-        if is_current && series.metric() == ALERTS && series.get(STATE_LABEL) == AlertState::Firing.as_str() {
+        if is_current && series.metric() == ALERTS && series.get(ALERT_STATE) == AlertState::Firing.as_str() {
             let since = for_state.filter(|(_, seconds)| *seconds > 0.0).map(|(_, seconds)| (seconds * 1e3) as i64);
             alerts.push(FiringAlert { labels, active_at: since.unwrap_or(seen_at), seen_at });
         }
@@ -64,7 +62,7 @@ mod tests {
         let labels = Labels::from_pairs([("alertname", "A")]);
         let found = |state: &str, sample: (i64, f64)| {
             firing(&BTreeMap::from([
-                (labels.with(METRIC_NAME, ALERTS).with(STATE_LABEL, state), sample),
+                (labels.with(METRIC_NAME, ALERTS).with(ALERT_STATE, state), sample),
                 (labels.with(METRIC_NAME, ALERTS_FOR_STATE), (9000, 2.0)),
             ]))
         };

@@ -28,7 +28,21 @@ async fn filters_see_the_external_labels_and_each_alert_has_its_own_link() {
 
     let sent = wait_for(&node, "alerts?search=There", |_| true).await["alerts"][0].take();
     let fired = sent["startsAt"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap().as_millisecond();
-    let link = format!("/graph?g0.expr=vector%281%29&g0.tab=1&l.alertname=There&l.site=us&fired={fired}");
+    let own = node.data_of("alerting/instances", &[("search", "There")]).await;
+    let fingerprint = own["alerts"][0]["fingerprint"].as_str().unwrap();
+    let link = format!("/graph?g0.expr=vector%281%29&g0.tab=1&alert={fingerprint}&fired={fired}");
     assert!(sent["generatorURL"].as_str().unwrap().ends_with(&link), "{sent}");
+    let fired = sent["startsAt"].as_str().unwrap();
+    let past = async |id| node.data_of("alerting/past_alert", &[("fingerprint", id), ("fired", fired)]).await;
+    // The series of a rule are written after its alerts are sent.
+    for _ in 0..600 {
+        if past(fingerprint).await["labels"].is_object() {
+            break;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    assert_eq!(past(fingerprint).await["labels"], json!({"alertname": "There", "site": "us"}));
+    assert_eq!(past("1").await["labels"], json!(null));
+    node.assert_rejects("alerting/past_alert", &[("fingerprint", fingerprint)], "is missing").await;
     node.stop().await;
 }

@@ -276,6 +276,7 @@ function hostRules(threshold) {
 pageTest('the link of an alert opens that alert, also after its rule has changed or gone', async (page) => {
   const panel = page.getByRole('region', { name: 'Busy' });
   const link = await fireHosts('links');
+  assert.doesNotMatch(link, /host|team/, 'a link must not undo relabelling');
   await page.goto(link);
   await panel.getByText('b is busy').waitFor();
   await node.setRules('hosts', hostRules(2), 'links');

@@ -6,6 +6,7 @@ mod alert_list;
 mod alert_log;
 mod alert_trial;
 pub(super) mod backfills;
+mod past_alert;
 mod rule_fields;
 mod rule_list;
 pub(super) mod rule_view;
@@ -31,6 +32,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/alerting/log", get(boxed(alert_log::alert_log)))
         .route("/alerting/alerts", get(boxed(alert_list::by_rule)))
         .route("/alerting/instances", get(boxed(alert_list::instances)))
+        .route("/alerting/past_alert", get(boxed(past_alert::labels)))
         .route("/alerting/rules", get(boxed(rule_list::rules)))
         .route("/alerting/groups", get(boxed(rule_list::groups)))
         .route("/alerting/parse_fields", post(boxed(rule_fields::parse_fields)))
