@@ -284,6 +284,8 @@ pageTest('the link of an alert opens that alert, also after its rule has changed
   await panel.getByText('b is busy').waitFor();
   await panel.getByRole('group', { name: /^Graph of Busy/ }).waitFor();
 
+  // The open page would follow the end by itself, with the same query.
+  await page.goto('about:blank');
   await node.fetch('/prometheus/config/v1/rules/hosts', { method: 'DELETE', tenant: 'links' });
   await eventually('both have ended', async () => (await node.get('query?query=ALERTS', 'links')).result.length === 0);
   const [values] = await Promise.all([
@@ -291,7 +293,7 @@ pageTest('the link of an alert opens that alert, also after its rule has changed
       && response.url().endsWith('query_range')),
     page.goto(link),
   ]);
-  await panel.getByText('no longer active').waitFor();
+  await panel.getByText(/Fired at .* ended at about/).waitFor();
   await panel.getByRole('group', { name: /^Graph of Busy/ }).waitFor();
   assert.deepEqual((await values.json()).data.result.map((/** @type {any} */ { metric }) => metric.host), ['b']);
   await checkScreen(page, 'past alert');
