@@ -78,7 +78,7 @@ function Absence({ result }) {
   return h(Remark, { level: 'unknown' }, 'No result. ', !loading && (error?.message ?? data));
 }
 
-/** The link in a notification opens a table, so this leads on to its alert. @param {{result: Result}} props */
+/** A link of Prometheus opens a table, so this leads on to its alert. @param {{result: Result}} props */
 function Origin({ result }) {
   const { data = [], error, loading } =
     useLoad(async (signal) => (await loadRunner()).rulesOf(result, signal), [result.query]);

@@ -53,7 +53,7 @@ test('the page stays within its size budgets', (context) => {
     ...Object.entries(visits).map(/** @returns {[string, number, number]} */ ([name, files]) =>
       [`a first visit to ${name} without the editor, compressed`, compressed(files), 120]),
     ['the editor, compressed', compressed(editor), 150],
-    ['everything, compressed', compressed(served), 402],
+    ['everything, compressed', compressed(served), 400],
     ['everything, in the binary', served.reduce((sum, file) => sum + Buffer.byteLength(read(file)), 0), 1500],
   ];
   for (const [part, bytes, limit] of budgets) {
