@@ -21,7 +21,7 @@ pub(crate) struct Availability<'a> {
     pub me: NodeId,
     pub state: &'a State,
     pub answering: BTreeSet<NodeId>,
-    /// The nodes that vote in a group. One that is not listed matches its placement.
+    /// The nodes that vote in each group. An unlisted group matches its placement.
     pub voters: BTreeMap<GroupId, BTreeSet<NodeId>>,
 }
 
