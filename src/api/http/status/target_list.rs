@@ -25,10 +25,10 @@ const STATES: [&str; 4] = ["down", "unknown", "up", "dropped"];
 /// `GET /api/v1/status/targets`.
 pub(super) async fn list(source: TargetSource, params: Params) -> Result<Response, ApiError> {
     let request = TargetListRequest::of(&params)?;
-    // The counts need the active targets of all pools.
-    let mut found = source.targets(None, true, false).await?;
     let wants_dropped = request.state == Some("dropped");
-    if wants_dropped || request.pool.is_some() {
+    // The counts need the active targets of all pools.
+    let mut found = source.targets(None, true, wants_dropped && request.pool.is_none()).await?;
+    if request.pool.is_some() {
         let wanted = source.targets(request.pool.as_deref(), true, wants_dropped).await?;
         (found.dropped, found.warnings) = (wanted.dropped, wanted.warnings);
     }
