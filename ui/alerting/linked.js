@@ -43,13 +43,15 @@ export function AlertStory({ alert: { rule, fingerprint }, onClose }) {
 async function loadEnd({ labels, fired }, signal) {
   const from = secondsOf(fired);
   const query = formatLabels({ ...labels, __name__: 'ALERTS', alertstate: 'firing' });
+  const latest = Math.max(from, now());
   // Most alerts are short, and a short range has fine steps.
   for (const length of [3600, DAY, 30 * DAY]) {
-    const range = { from, to: Math.max(from, Math.min(from + length, now())) };
+    const range = { from, to: Math.min(from + length, latest) };
     const { series, grid } = await queryRange(query, range, stepOf(range), { signal, params: { track: 'false' } });
     const own = series.find((one) => Object.keys(one.labels).length === Object.keys(labels).length + 2);
-    const end = own && spans(own, grid).at(0)?.to;
-    if (!end || end <= range.to) return end;
+    // Without a point, it has ended before the first step.
+    const end = (own && spans(own, grid).at(0)?.to) ?? grid.start;
+    if (end <= range.to || range.to === latest) return Math.max(from, Math.min(end, latest));
   }
   return undefined;
 }

@@ -299,6 +299,25 @@ pageTest('the link of an alert opens that alert, also after its rule has changed
   await checkScreen(page, 'past alert');
 });
 
+pageTest('a past alert has an end, also if that was a moment ago, or it fell between two steps', async (page) => {
+  const link = new URL(await fireHosts('source'));
+  const labels = { __name__: 'ALERTS', alertname: 'Busy', alertstate: 'firing', host: 'b', team: 'db' };
+  const minute = Math.floor(Date.now() / 60_000) * 60;
+  /** @type {Record<string, [number, number | 'stale'][]>} */
+  const lives = {
+    // Its stale marker has yet to arrive.
+    recent: [[minute - 60, 1], [minute, 1]],
+    brief: [[minute - 3599, 1], [minute - 3598, 'stale']],
+  };
+  for (const [tenant, samples] of Object.entries(lives)) {
+    await node.write([{ labels, samples }, steady('load', { host: 'b' }, 7)], tenant);
+    link.searchParams.set('t', tenant);
+    link.searchParams.set('fired', `${1000 * samples[0][0]}`);
+    await page.goto(link.href);
+    await page.getByRole('region', { name: 'Busy' }).getByText(/Fired at .* ended at about/).waitFor();
+  }
+});
+
 pageTest('a relabelled alert has its graph, and the link of a receiver finds it after its end', async (page) => {
   const panel = page.getByRole('region', { name: 'Busy' });
   await fireHosts('ended');
