@@ -81,7 +81,8 @@ async fn a_deleted_range_is_gone_and_can_be_written_again() {
     let replacements = metric("a", &[(times[2], 30.0), (times[4], 50.0)]);
     assert_eq!(node.write_as("anonymous", vec![replacements]).await.status, 204);
     assert_eq!(node.values("a").await, [1.0, 30.0, 50.0, 6.0]);
-    assert_eq!(node.deletes().await[0]["state"], "hidden");
+    let hidden = node.deletes().await;
+    assert_eq!((&hidden[0]["state"], &hidden[0]["selectors"]), (&json!("hidden"), &json!(["a"])));
 
     node.stop().await;
     let node = TestNode::start(dir.path()).await;
@@ -89,7 +90,11 @@ async fn a_deleted_range_is_gone_and_can_be_written_again() {
     node.flush().await;
     assert_eq!(node.post_form("admin/tsdb/clean_tombstones", &[]).await.status, 204);
     assert_eq!(node.values("a").await, [1.0, 30.0, 50.0, 6.0]);
-    assert_eq!(node.deletes().await[0]["state"], "finished");
+    let finished = node.deletes().await;
+    assert_eq!(finished[0]["state"], "finished");
+    for field in ["selectors", "start", "end", "requested"] {
+        assert_eq!(finished[0][field], hidden[0][field], "{field}");
+    }
     assert_eq!(node.post_form("admin/cluster/flush", &[]).await.status, 204);
     let of_a = stored_samples(dir.path()).await.into_iter().filter(|(name, _)| name == "a").map(|(_, v)| v);
     assert_eq!(of_a.collect::<Vec<_>>(), [1.0, 6.0, 30.0, 50.0]);

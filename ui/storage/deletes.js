@@ -18,9 +18,9 @@ import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { rollupHour } from './trend.js';
 
 /**
- * @typedef {{version: number, state: 'finished', undone?: boolean, finished: string, filesDeletedBy: string}
- *   | {version: number, state: 'hidden', selectors: string[], start: string | null, end: string, requested: string,
- *   undone?: boolean, blocksLeft: number, bytesLeft: number, unreadableBlocks: string[]}} Delete
+ * @typedef {{version: number, undone?: boolean, selectors: string[] | null, start: string | null, end: string,
+ *   requested: string | null} & ({state: 'finished', finished: string, filesDeletedBy: string}
+ *   | {state: 'hidden', blocksLeft: number, bytesLeft: number, unreadableBlocks: string[]})} Delete
  * @typedef {{match: string | null, samples: string, rollups: string | null}} RetentionRow
  * @typedef {{match: string, start: string | null, end: string, series: number, examples: string[],
  *   wholeHours: boolean, widensEnd: boolean}} DryRun
@@ -121,7 +121,7 @@ function progress(row) {
 
 /** @param {Delete} row */
 function subject(row) {
-  if (row.state === 'finished') return h('span', { class: 'muted' }, `Delete ${row.version}`);
+  if (!row.selectors) return h('span', { class: 'muted' }, `Delete ${row.version}`);
   return [
     row.selectors.map((query) => h('div', null, h(Query, { query }))),
     h('p', { class: 'muted' }, 'from ', row.start ? when(row.start) : 'the beginning', ' to ', when(row.end)),
@@ -142,8 +142,7 @@ function Deletes() {
     columns: [
       { title: 'Series', cell: subject },
       { title: 'Progress', cell: progress },
-      { title: 'Requested', numeric: true, wide: true,
-        cell: (row) => (row.state === 'hidden' ? when(row.requested) : '–') },
+      { title: 'Requested', numeric: true, wide: true, cell: ({ requested }) => (requested ? when(requested) : '–') },
     ],
   });
   return h(Card, { title: 'Deletes', remark: 'unfinished, or finished in the last two days', controls },

@@ -156,14 +156,30 @@ pub(super) async fn status(State(app): State<App>, Tenant(tenant): Tenant) -> Re
     let store = &app.compactor.config.store;
     // Each delete is stored as a file of the table, which is removed when the delete finishes. The sequence number in
     // the file's name is the delete's version.
-    let finished = table.removed.iter().filter_map(|(path, remove)| {
+    let finished = Vec::from_iter(table.removed.iter().filter_map(|(path, remove)| {
         let file = DataFile::parse(path).filter(|file| file.kind == delete::KIND)?;
-        let (version, finished_ms) = (BlockOrigin::parse(&tenant, &file.block)?.sequence, remove.deletion_timestamp?);
+        Some((BlockOrigin::parse(&tenant, &file.block)?.sequence, remove.deletion_timestamp?))
+    }));
+    let versions = finished.iter().map(|(version, _)| *version).collect();
+    // The list must also work while the bucket is away.
+    let requests = app.compactor.editor.tables.past_deletes(table.dir(), versions).await.inspect_err(|e| {
+        tracing::warn!(%tenant, error = %e, "cannot read the selectors of finished deletes");
+    });
+    let requests = requests.unwrap_or_default();
+    let finished = finished.into_iter().map(|(version, finished_ms)| {
         let erased_ms = finished_ms.saturating_add((store.gc_age + store.gc_interval).as_millis() as i64);
-        Some(json!({
-            "version": version, "state": "finished", "undone": is_undone(&table, version),
-            "finished": time(finished_ms), "filesDeletedBy": time(erased_ms),
-        }))
+        let request = requests.get(&version);
+        json!({
+            "version": version,
+            "state": "finished",
+            "undone": is_undone(&table, version),
+            "selectors": request.map(|it| &it.selectors),
+            "start": request.map(|it| time(it.range.start)),
+            "end": request.map(|it| time(it.range.end)),
+            "requested": request.map(|it| time(it.created_ms)),
+            "finished": time(finished_ms),
+            "filesDeletedBy": time(erased_ms),
+        })
     });
     let (mut list, stored): (Vec<Value>, _) = (finished.collect(), table.without_deletes());
     for delete in table.deletes() {

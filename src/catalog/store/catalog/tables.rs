@@ -8,7 +8,7 @@
 //!
 //! *Not here:* tracking the newest version (`meta::state`; a reader without a cluster lists the bucket).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,10 +18,11 @@ use parking_lot::Mutex;
 
 use super::actions::ActionLine;
 use super::base::ReplayBase;
+use super::history::PastCommit;
 use super::horizon::{Horizon, Horizons};
 use super::snapshot::TableSnapshot;
 use super::uncompared::Uncompared;
-use super::{checkpoint, foreign, log};
+use super::{Delete, checkpoint, foreign, log};
 use crate::store::bucket::Bucket;
 use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
@@ -109,6 +110,8 @@ fn estimated_bytes(snapshot: &TableSnapshot) -> usize {
 struct CachedTable {
     current: arc_swap::ArcSwapOption<TableSnapshot>,
     refresh: tokio::sync::Mutex<()>,
+    /// The last result of [`Tables::past_deletes`]. The web UI polls it.
+    past_deletes: Mutex<BTreeMap<u64, Arc<Delete>>>,
 }
 
 impl Tables {
@@ -264,6 +267,24 @@ impl Tables {
         }
         tables.cold_sort();
         Ok(tables)
+    }
+
+    /// The deletes that the commits `versions` have registered, as far as the bucket has those. A snapshot has only the
+    /// live ones.
+    #[metrolith_macros::boxed]
+    pub async fn past_deletes(&self, dir: &TableDir, versions: Vec<u64>) -> Result<BTreeMap<u64, Arc<Delete>>, Error> {
+        let cached = self.cached(dir);
+        let mut found = cached.past_deletes.lock().clone();
+        found.retain(|version, _| versions.contains(version));
+        let missing = Vec::from_iter(versions.into_iter().filter(|version| !found.contains_key(version)));
+        let read = |version| async move {
+            let lines = log::read_version(&self.bucket, dir, version).await?.unwrap_or_default();
+            PastCommit { version, lines }.delete().map_err(|e| Error::corrupt(layout::log_entry(dir, version), e))
+        };
+        let read: Vec<_> = stream::iter(missing).map(read).buffered(MAX_CONCURRENT_FETCHES).try_collect().await?;
+        found.extend(read.into_iter().flatten().map(|delete| (delete.version, Arc::new(delete))));
+        cached.past_deletes.lock().clone_from(&found);
+        Ok(found)
     }
 
     /// The cached snapshot, however old. Leaves no entry for a tenant without a table.
