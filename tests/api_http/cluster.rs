@@ -24,6 +24,7 @@ async fn a_node_reports_the_cluster_status() {
     assert_eq!(first["answers"], true);
     let meta = &status["groups"][0];
     assert_eq!((&meta["group"], &meta["leader"], &meta["preferred"]), (&"0".into(), &1.into(), &1.into()));
+    assert_eq!((&meta["voters"], &meta["spareVoters"]), (&vec![1].into(), &0.into()));
     assert_eq!(meta["replicas"][0]["node"], 1);
     node.stop().await;
 }

@@ -1,8 +1,8 @@
 /**
- * Counts the replicas of a cluster: what adding, draining or removing a node takes.
+ * What adding, draining or removing a node takes.
  *
- * *Invariants:* pure; counts rest on the replicas that vote now, not on those that are planned.
- * *Not here:* the node's verdict, and its own checks of a change, which have the last word.
+ * *Invariants:* pure.
+ * *Not here:* the node's verdict and quorums, and its own checks of a change, which have the last word.
  */
 
 import { formatCount, shellQuote } from '../core/format.js';
@@ -16,7 +16,7 @@ import { formatCount, shellQuote } from '../core/format.js';
  *   protocolLevel: number, replicas: number, leaders: number | null, resources: Resources | null}} Node
  * @typedef {{group: string, epoch: number | null, shard: number | null}} GroupId
  * @typedef {GroupId & {replicas: {node: number}[], learners: {node: number}[], preferred: number | null,
- *   members: {node: number}[] | null, leader: number | null}} Group
+ *   members: {node: number}[] | null, leader: number | null, voters: number[], spareVoters: number | null}} Group
  * @typedef {GroupId & {from: number[], to: number[], bytesDone: number | null, bytesTotal: number | null,
  *   secondsLeft: number | null}} Move
  * @typedef {{bucket: string | null, epoch: number, shards: number, replication: number, protocolLevel: number,
@@ -52,30 +52,12 @@ export function groupName(cluster, { group, epoch, shard }) {
 }
 
 /**
- * The nodes that vote in a group: its placement, without an unfinished move.
- * @param {Cluster} cluster @param {Group} group
- */
-export function votersOf(cluster, group) {
-  const move = cluster.moves.find((other) => other.group === group.group);
-  return [...group.replicas.map(({ node }) => node).filter((node) => !move?.to.includes(node)), ...move?.from ?? []];
-}
-
-/**
- * The number of voters that a group can lose; negative without a majority.
- * @param {Cluster} cluster @param {Group} group
- */
-export function spareVoters(cluster, group) {
-  const voters = votersOf(cluster, group);
-  return nodesOf(cluster, voters).filter(({ answers }) => answers).length - (Math.floor(voters.length / 2) + 1);
-}
-
-/**
  * The shards without a majority. `unavailable` cannot decide that, since it counts planned replicas, but it tells that
  * the shards of an old epoch are flushed and need none.
  * @param {Cluster} cluster
  */
 function lostShards(cluster) {
-  return cluster.groups.filter((group) => group.shard !== null && spareVoters(cluster, group) < 0
+  return cluster.groups.filter((group) => group.shard !== null && group.spareVoters === null
     && (group.epoch === cluster.epoch || cluster.unavailable));
 }
 
@@ -115,10 +97,10 @@ export function isDrained({ groups, moves }, { id }) {
 /** The changes that the node would accept. @param {Cluster} cluster @param {Node} node @returns {Action[]} */
 export function allowedActions(cluster, node) {
   // Meta commits every change.
-  if (cluster.groups.some((group) => group.group === '0' && spareVoters(cluster, group) < 0)) return [];
+  if (cluster.groups.some((group) => group.group === '0' && group.spareVoters === null)) return [];
   const { others } = withoutNode(cluster, node);
   const canTakeOver = others.length > 0 && others.every(({ answers }) => answers);
-  const votes = cluster.groups.some((group) => votersOf(cluster, group).includes(node.id));
+  const votes = cluster.groups.some(({ voters }) => voters.includes(node.id));
   const isAvailable = lostShards(cluster).length === 0;
   const isDraining = node.status === 'draining';
   /** @type {Record<Action, boolean>} */

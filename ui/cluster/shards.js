@@ -12,7 +12,7 @@ import { Sign, table } from '../parts/content.js';
 import { classes } from '../parts/controls.js';
 import { Card, Facts, Footnote, Inspector, Utilisation } from '../parts/figures.js';
 import { offset, Pages } from '../parts/params.js';
-import { groupName, listNames, nodesOf, spareVoters, votersOf } from './health.js';
+import { groupName, listNames, nodesOf } from './health.js';
 
 /** @typedef {import('./health.js').Cluster} Cluster */
 /** @typedef {import('./health.js').Group} Group */
@@ -26,9 +26,9 @@ function groupKey(cluster, group) {
   return groupName(cluster, group).replace('shard ', '').replace(' of epoch ', '@');
 }
 
-/** @param {Cluster} cluster @param {Group} group @param {import('./health.js').Node} node */
-function roleOf(cluster, group, { id, answers }) {
-  if (votersOf(cluster, group).includes(id)) return !answers ? 'missing' : group.leader === id ? 'leader' : 'follower';
+/** @param {Group} group @param {import('./health.js').Node} node */
+function roleOf(group, { id, answers }) {
+  if (group.voters.includes(id)) return !answers ? 'missing' : group.leader === id ? 'leader' : 'follower';
   return [...group.replicas, ...group.learners].some(({ node }) => node === id) ? 'learner' : undefined;
 }
 
@@ -47,7 +47,7 @@ export function ShardGrid({ cluster }) {
       groupKey(cluster, group))));
   const rows = cluster.nodes.map((node) => h('tr', { key: node.id }, h('th', { scope: 'row' }, node.name),
     groups.map((group) => {
-      const role = roleOf(cluster, group, node);
+      const role = roleOf(group, node);
       return h('td', { class: cellClass(group) }, role && mark(role));
     })));
   const legend = h('ul', { class: 'bar muted small' }, ROLES.map((role) =>
@@ -79,9 +79,9 @@ export function Moves({ cluster }) {
     moves.length > MAX_MOVES && h(Footnote, null, `Only ${MAX_MOVES} are listed.`));
 }
 
-/** @param {number} spare */
+/** @param {number | null} spare */
 function tolerance(spare) {
-  if (spare < 0) return h(Sign, { level: 'critical' }, 'No majority answers');
+  if (spare === null) return h(Sign, { level: 'critical' }, 'No majority answers');
   if (spare === 0) return h(Sign, { level: 'warning' }, 'No replica may fail');
   return h(Sign, { level: 'well' }, `${formatCount(spare, 'replica')} may fail`);
 }
@@ -91,10 +91,10 @@ export function GroupDetails({ cluster, name }) {
   const group = cluster.groups.find((other) => groupKey(cluster, other) === name);
   if (!group) return h(Inspector, { title: name, param: 'shard' }, h('p', null, 'The cluster has no such shard.'));
   const having = (/** @type {string} */ role) =>
-    listNames(cluster.nodes.filter((node) => roleOf(cluster, group, node) === role));
+    listNames(cluster.nodes.filter((node) => roleOf(group, node) === role));
   const title = groupName(cluster, group).replace(/^./, (first) => first.toUpperCase());
   return h(Inspector, { title, param: 'shard' },
-    h('div', null, tolerance(spareVoters(cluster, group))),
+    h('div', null, tolerance(group.spareVoters)),
     h(Facts, { facts: [
       ['Leader', having('leader') || 'none known'],
       ['Preferred leader', listNames(nodesOf(cluster, [group.preferred]))],

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metrolith_catalog::meta::placement::copies;
-use metrolith_catalog::meta::{META, NodeStatus, State};
+use metrolith_catalog::meta::{META, NodeStatus, Placement, State};
 use metrolith_env::problems::kinds::{self, CRITICAL, Kind};
 use metrolith_env::problems::{Problem, list};
 use metrolith_formats::proto::v1::HealthFinding;
@@ -26,11 +26,25 @@ pub(crate) struct Availability<'a> {
 }
 
 /// The voters of a group.
-struct Quorum {
+pub(crate) struct Quorum {
     group: GroupId,
+    pub voters: BTreeSet<NodeId>,
     answering: Vec<NodeId>,
     /// How many more may fail; `None` if the quorum is lost.
-    spare: Option<usize>,
+    pub spare: Option<usize>,
+}
+
+impl Quorum {
+    /// `voters` and `answering` are as in [`Availability`].
+    pub(crate) fn of(
+        (group, placement): (&GroupId, &Placement),
+        voters: &BTreeMap<GroupId, BTreeSet<NodeId>>,
+        answering: &BTreeSet<NodeId>,
+    ) -> Self {
+        let voters = voters.get(group).cloned().unwrap_or_else(|| placement.voting_nodes());
+        let answering = Vec::from_iter(voters.intersection(answering).copied());
+        Self { group: *group, spare: answering.len().checked_sub(voters.len() / 2 + 1), voters, answering }
+    }
 }
 
 impl Availability<'_> {
@@ -41,11 +55,8 @@ impl Availability<'_> {
     }
 
     fn quorums(&self) -> impl Iterator<Item = Quorum> {
-        self.state.groups.iter().filter(|(group, _)| !self.state.emptied.contains(group)).map(|(group, placement)| {
-            let voters = self.voters.get(group).cloned().unwrap_or_else(|| placement.voting_nodes());
-            let answering = Vec::from_iter(voters.intersection(&self.answering).copied());
-            Quorum { group: *group, spare: answering.len().checked_sub(voters.len() / 2 + 1), answering }
-        })
+        let needed = self.state.groups.iter().filter(|(group, _)| !self.state.emptied.contains(group));
+        needed.map(|group| Quorum::of(group, &self.voters, &self.answering))
     }
 
     fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
@@ -62,7 +73,7 @@ impl Availability<'_> {
         // A single node is a deployment of its own, not a cluster that lacks two nodes.
         let wanted = if self.state.has_single_stateful_node() { 1 } else { copies::desired(self.state.replication) };
         let (mut lost, mut short) = (Vec::new(), Vec::new());
-        for Quorum { group, answering, spare } in self.quorums() {
+        for Quorum { group, answering, spare, .. } in self.quorums() {
             if spare.is_none() {
                 lost.push(group);
             } else if answering.len() < wanted && group.shard().is_some() {
@@ -161,7 +172,7 @@ impl Availability<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use metrolith_catalog::meta::{Node, Placement, shard_group};
+    use metrolith_catalog::meta::{Node, shard_group};
     use metrolith_model::{Epoch, ShardId};
     use metrolith_raft::ReplicaId;
 

@@ -23,7 +23,7 @@ mod rule_inputs;
 mod settings;
 mod tenants;
 
-pub(crate) use availability::Availability;
+pub(crate) use availability::{Availability, Quorum};
 pub use local::Sources;
 pub(crate) use local::WebStatus;
 pub use monitor::Monitor;

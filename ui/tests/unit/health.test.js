@@ -23,6 +23,7 @@ function cluster(size, placements, silent = []) {
       group: `${index}`, epoch: index === 0 ? null : 1, shard: index === 0 ? null : index - 1, learners: [],
       replicas: nodes.map((node) => ({ node })), members: nodes.map((node) => ({ node })), preferred: null,
       leader: nodes.find((id) => !silent.includes(id)) ?? null,
+      voters: nodes, spareVoters: nodes.some((id) => silent.includes(id)) ? 0 : 1,
     })),
   };
 }

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::cluster_reports::ClusterReports;
-use crate::health::Availability;
+use crate::health::{Availability, Quorum};
 use crate::http::app::App;
 use crate::http::params::Params;
 use crate::http::reply::{ApiError, ErrorType, no_data, success};
@@ -57,12 +57,13 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
         description["resources"] = resources.into();
         description
     };
-    let group = |(id, placement): (&GroupId, &Placement)| {
-        describe_group(*id, placement, members.get(id), leaders.get(id).copied())
-    };
     let (me, findings) = (app.cluster.peers.me().map(|me| me.node), app.cluster.peers.health().findings());
     let voters = reports.voters(&members);
     let moves = reports.moves(&state, &voters);
+    let groups = Vec::from_iter(state.groups.iter().map(|(id, placement)| {
+        let quorum = Quorum::of((id, placement), &voters, &reachable);
+        describe_group((*id, placement), &quorum, members.get(id), leaders.get(id).copied())
+    }));
     let verdict = me.map(|me| {
         let availability = Availability { me, state: &state, answering: reachable.clone(), voters };
         let reaches_leader = |node| leaders.get(&meta::META).is_none_or(|leader| reports.has_answered(node, *leader));
@@ -88,7 +89,7 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
         "verdict": verdict,
         "seenFrom": me.map(|me| me.0),
         "nodes": state.nodes.values().map(node).collect::<Vec<_>>(),
-        "groups": state.groups.iter().map(group).collect::<Vec<_>>(),
+        "groups": groups,
         "moves": moves,
         // Whether all groups match their placement and no move is planned; only reported with `members=all`.
         "settled": include_remote.then(|| is_placement_stable(&state, &members, &reachable)),
@@ -209,7 +210,12 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable
     })
 }
 
-fn describe_group(group: GroupId, placement: &Placement, members: Option<&Members>, leader: Option<NodeId>) -> Value {
+fn describe_group(
+    (group, placement): (GroupId, &Placement),
+    quorum: &Quorum,
+    members: Option<&Members>,
+    leader: Option<NodeId>,
+) -> Value {
     let to_json = |replicas: &BTreeMap<ReplicaId, NodeId>| -> Vec<Value> {
         replicas.iter().map(|(replica, node)| json!({"replica": replica.to_string(), "node": node.0})).collect()
     };
@@ -225,6 +231,9 @@ fn describe_group(group: GroupId, placement: &Placement, members: Option<&Member
         // The group's actual voters, if known.
         "members": members.map(|members| to_json(&members.voters)),
         "leader": leader.map(|node| node.0),
+        // The nodes that vote now, and how many more of them may fail; null if the quorum is lost.
+        "voters": Vec::from_iter(quorum.voters.iter().map(|node| node.0)),
+        "spareVoters": quorum.spare,
     })
 }
 
