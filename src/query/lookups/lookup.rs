@@ -5,6 +5,7 @@
 //!
 //! *Not here:* samples (`storage::select`), removing duplicates (`lookup_results`).
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use futures::FutureExt;
@@ -50,12 +51,15 @@ struct BranchSearch<'a, 'b, T> {
 type Present<T> = fn(&Branch, T) -> T;
 
 impl<T: LookupItem> BranchSearch<'_, '_, T> {
-    fn add(&self, stored: T) -> Result<(), Error> {
-        let item = match self.present {
+    fn presented(&self, stored: T) -> T {
+        match self.present {
             Some(present) => present(self.branch, stored),
             None => stored,
-        };
-        self.found.lock().extend([item])
+        }
+    }
+
+    fn add(&self, stored: T) -> Result<(), Error> {
+        self.found.lock().extend([self.presented(stored)])
     }
 }
 
@@ -67,10 +71,10 @@ impl BranchSearch<'_, '_, Labels> {
 }
 
 impl BranchSearch<'_, '_, String> {
-    fn is_known(&self, stored: &str) -> bool {
+    fn is_among(&self, found: &mut LookupResults<'_, String>, stored: &str) -> bool {
         match self.present {
-            Some(present) => self.found.lock().contains(&present(self.branch, stored.to_owned())),
-            None => self.found.lock().contains(stored),
+            Some(present) => found.contains(&present(self.branch, stored.to_owned())),
+            None => found.contains(stored),
         }
     }
 }
@@ -120,8 +124,10 @@ impl Listed for String {
         matchers: &[Matcher],
         search: &BranchSearch<'_, '_, Self>,
     ) -> Result<(), Error> {
-        let is_known = |text: &str| search.is_known(text);
-        let mut add = |text: &str, _| search.add(text.to_owned());
+        // Heads are read one by one, and most of their texts are known, so a lock for each would cost as much as the test.
+        let found = RefCell::new(search.found.lock());
+        let is_known = |text: &str| search.is_among(&mut found.borrow_mut(), text);
+        let mut add = |text: &str, _| found.borrow_mut().extend([search.presented(text.to_owned())]);
         head.label_texts(label_of(search.kind), (matchers, search.range), &is_known, &mut add)
     }
 
@@ -132,7 +138,7 @@ impl Listed for String {
                 label: label_of(search.kind),
                 matchers: &search.branch.matchers,
                 range: search.range,
-                is_known: &|text| search.is_known(text),
+                is_known: &|text| search.is_among(&mut search.found.lock(), text),
                 each: &|text| search.add(text.to_owned()).map_err(Refused),
                 admit: &|bytes| charge.lock().charge(bytes as u64).map_err(Refused),
             };

@@ -93,21 +93,20 @@ impl LabelCounts {
         };
         self.series += pairs.series;
         let mut charges = BatchedCharge::new(budget);
-        pairs.iter().enumerate().try_for_each(|(at, (name, value, series))| {
-            if at.is_multiple_of(PAIRS_PER_PAUSE) {
-                head.pause();
-            }
-            match self.names.entry_ref(name).or_default().entry_ref(value) {
-                EntryRef::Occupied(entry) => {
-                    *entry.into_mut() += series;
-                    // A known value needs no memory; charging zero bytes only checks for cancellation.
-                    charges.charge(0)
-                }
-                EntryRef::Vacant(new) => {
-                    new.insert(series);
-                    charges.charge((size_of::<(String, u64)>() * 2 + value.len()) as u64)
+        pairs.by_name(PAIRS_PER_PAUSE).try_for_each(|(name, values)| {
+            head.pause();
+            let (counts, mut new_bytes) = (self.names.entry_ref(name).or_default(), 0);
+            for (value, series) in values {
+                match counts.entry_ref(value) {
+                    EntryRef::Occupied(entry) => *entry.into_mut() += series,
+                    EntryRef::Vacant(new) => {
+                        new.insert(series);
+                        new_bytes += size_of::<(String, u64)>() * 2 + value.len();
+                    }
                 }
             }
+            // Charging zero bytes still checks for cancellation.
+            charges.charge(new_bytes as u64)
         })
     }
 }
@@ -211,12 +210,14 @@ fn rank(labels: &HashMap<String, LabelValueCounts, FixedState>, top: usize, out:
 
 /// Returns the `top` entries by descending count, then by name.
 pub fn highest<K: Ord>(entries: impl Iterator<Item = (K, u64)>, top: usize) -> Vec<(K, u64)> {
-    let mut heap = BinaryHeap::with_capacity(top + 1);
+    let mut heap = BinaryHeap::with_capacity(top);
     for (key, n) in entries {
         // The heap pops the lowest count first.
-        heap.push((Reverse(n), key));
-        if heap.len() > top {
-            heap.pop();
+        let entry = (Reverse(n), key);
+        if heap.len() < top {
+            heap.push(entry);
+        } else if let Some(mut lowest) = heap.peek_mut().filter(|lowest| entry < **lowest) {
+            *lowest = entry;
         }
     }
     heap.into_sorted_vec().into_iter().map(|(n, key)| (key, n.0)).collect()

@@ -124,6 +124,7 @@ impl Head {
                 self.to_repack.entry(id.0).or_insert(first_t);
             }
             start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
+            tenant.chunks += 1;
         }
         // `extra` holds the rarely used parts of a series: start timestamps, histograms and out-of-order samples.
         if start != 0 || series.extra.is_some() {
@@ -173,6 +174,7 @@ impl Head {
                 return Some(Verdict::TooManyWindows);
             }
             start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
+            tenant.chunks += 1;
         }
         push_start(series, &mut self.series_bytes, start);
         let before = series.heap_bytes();

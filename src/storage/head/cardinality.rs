@@ -52,11 +52,12 @@ impl HeadReader<'_> {
         // last name in `out.names`.
         let (_, mut pairs) = self.scan_index(<(usize, LabelPairs)>::default, |tenant, (next, out)| {
             if let [name] = tenant.index.names_from(out.names.len().wrapping_sub(1), 1) {
-                tenant.index.prefetch_pairs(&name.pairs[*next..]);
+                tenant.index.prefetch_postings(&name.values.pairs()[*next..]);
             }
             for _ in 0..ITEMS_PER_SLICE {
                 let name = out.names.len().checked_sub(1).map(|at| &tenant.index.names_from(at, 1)[0]);
-                let Some(pair) = name.and_then(|name| name.pairs.get(*next)).map(|id| tenant.index.pair(*id)) else {
+                let Some(pair) = name.and_then(|name| name.values.pairs().get(*next)).map(|id| tenant.index.pair(*id))
+                else {
                     let [name] = tenant.index.names_from(out.names.len(), 1) else { return Ok(false) };
                     out.names.push(name.text.clone());
                     *next = 0;
@@ -65,7 +66,7 @@ impl HeadReader<'_> {
                 *next += 1;
                 let series = selected.as_ref().map_or_else(|| pair.postings.len(), |ids| pair.postings.count_in(ids));
                 if series > 0 {
-                    out.push(&pair.value, series);
+                    out.push(tenant.index.texts_of(pair).1, series);
                 }
             }
             let bytes = out.bytes();
@@ -109,16 +110,8 @@ impl HeadReader<'_> {
         self.current().map_or(0, |(_, tenant)| tenant.index.all.len())
     }
 
-    /// Number of the tenant's chunks, including open ones. O(series).
-    pub fn chunks(&mut self) -> u64 {
-        let Some((_, tenant)) = self.current() else { return 0 };
-        // A head that another node sent for a query may lack chunks; `omitted_chunks` is their number.
-        let (all, mut chunks) = (tenant.index.all.clone(), tenant.omitted_chunks);
-        infallible(self.for_each_series(&all, |_, _, series| {
-            chunks = chunks.saturating_add(series.chunks());
-            // Report the cost of this series, from which the reader decides when to let writers take the lock.
-            Ok(VALUE_WORK)
-        }));
-        chunks
+    /// Number of the tenant's chunks, including open ones.
+    pub fn chunks(&self) -> u64 {
+        self.current().map_or(0, |(_, tenant)| tenant.chunks)
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! *Flow:* label set → series id (`by_labels`) → slot (`ids`) → series (`slab`).
 //!
-//! *Invariants:* `series_bytes` tracks every change to a series; `check_invariants` recounts it.
+//! *Invariants:* `series_bytes` and each tenant's `chunks` track every change to a series; `check_invariants` recounts them.
 //!
 //! *Not here:* appending (`append`), closing and dropping windows (`flush`), reading (`select`), snapshots (`snapshot`,
 //! `restore`).
@@ -68,8 +68,24 @@ pub(super) struct HeadTenant {
     pub(super) exemplars: ExemplarRing,
     pub(super) metadata: MetadataStore,
     pub(super) activity: ActiveSeriesCounts,
-    /// In an extract sent to another node (`HeadPart`), the number of chunks left out; 0 in a complete head.
-    pub(super) omitted_chunks: u64,
+    /// The sum of [`MemSeries::chunks`]. In an extract for another node (`HeadPart`), it includes those left out.
+    pub(super) chunks: u64,
+}
+
+impl MemSeries {
+    /// Makes a change, and brings the head's counts of bytes and of chunks up to date.
+    pub(super) fn counted<T>(
+        &mut self,
+        (bytes, tenants): (&mut usize, &mut [HeadTenant]),
+        change: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let (bytes_before, chunks_before) = (self.heap_bytes(), self.chunks());
+        let result = change(self);
+        *bytes = *bytes + self.heap_bytes() - bytes_before;
+        let chunks = &mut tenants[self.tenant as usize].chunks;
+        *chunks = *chunks + self.chunks() - chunks_before;
+        result
+    }
 }
 
 /// Statistics of one tenant in one shard.
@@ -177,7 +193,7 @@ impl Head {
             exemplars: ExemplarRing::default(),
             metadata: MetadataStore::default(),
             activity: ActiveSeriesCounts::default(),
-            omitted_chunks: 0,
+            chunks: 0,
         });
         self.by_tenant.insert(tenant.clone(), n);
         TenantIdx(n)
@@ -319,16 +335,18 @@ impl Head {
 
     /// Recomputes all incrementally maintained state and panics on a mismatch. For tests.
     pub fn check_invariants(&self) {
-        let mut bytes = 0;
+        let (mut bytes, mut chunks) = (0, vec![0; self.tenants.len()]);
         for (slot, series) in self.slab.iter() {
             assert_eq!(self.ids.get(series.id), Some(slot), "BUG: id map of series {}", series.id);
             assert!(self.tenants[series.tenant as usize].index.all.contains(series.id), "BUG: index of {}", series.id);
             assert!(series.floats.is_empty() || series.histograms().is_none(), "BUG: two open chunks");
             bytes += series.heap_bytes();
+            chunks[series.tenant as usize] += series.chunks();
         }
         assert_eq!(self.slab.iter().count(), self.series, "BUG: number of series");
         assert_eq!(self.tenants.iter().map(|t| t.index.all.len()).sum::<u64>(), self.series as u64, "BUG: postings");
         assert_eq!(bytes, self.series_bytes, "BUG: bytes of series");
+        assert_eq!(chunks, Vec::from_iter(self.tenants.iter().map(|t| t.chunks)), "BUG: chunks of tenants");
         assert_eq!(self.totals.recount_bytes(), self.totals.heap_bytes(), "BUG: bytes of totals");
         assert!(self.windows_are_consistent(), "BUG: samples per window: {:?}", self.windows.list());
     }

@@ -39,9 +39,8 @@ impl Head {
         let (mut empty_slots, mut bags) = (Vec::new(), BagWriter::default());
         for slot in ids.iter().filter_map(|id| self.ids.get(id)) {
             let Some(series) = self.slab.get_mut(slot).filter(|series| series.tenant == tenant.0) else { continue };
-            let before = series.heap_bytes();
-            let removed = series.delete(range, &mut self.windows);
-            self.series_bytes = self.series_bytes + series.heap_bytes() - before;
+            let removed =
+                series.counted((&mut self.series_bytes, &mut self.tenants), |it| it.delete(range, &mut self.windows));
             if series.is_empty() {
                 empty_slots.push(slot);
             }

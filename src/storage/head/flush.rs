@@ -140,9 +140,7 @@ impl Head {
                 series.is_closed |= !series.floats.is_empty() && generations.has(series.window, series.generation);
                 continue;
             }
-            let before = series.heap_bytes();
-            series.seal_generations(&generations);
-            self.series_bytes = self.series_bytes + series.heap_bytes() - before;
+            series.counted((&mut self.series_bytes, &mut self.tenants), |it| it.seal_generations(&generations));
         }
         closed
     }
@@ -224,9 +222,9 @@ impl Head {
         let slots = Vec::from_iter(in_range.map(|(_, slot)| slot));
         let (mut dropped, mut empty_slots) = (vec![0; generations.0.len()], Vec::new());
         self.slab.for_each_with_chunks(&slots, |slot, series| {
-            let before = series.heap_bytes();
-            series.drop_generations(&generations, &mut dropped);
-            self.series_bytes = self.series_bytes + series.heap_bytes() - before;
+            series.counted((&mut self.series_bytes, &mut self.tenants), |it| {
+                it.drop_generations(&generations, &mut dropped)
+            });
             if series.is_empty() {
                 empty_slots.push(slot);
             }

@@ -7,25 +7,25 @@
 //!
 //! *Not here:* evaluating matchers (`matching`), label lists of series (`arena`).
 
-use std::ops::Range;
-
 use hashbrown::HashTable;
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::by_labels::GOLDEN_RATIO;
+use super::label_values::{LabelValues, push_sparingly};
 use super::postings::{Postings, push_id};
 use super::reader::ITEMS_PER_SLICE;
 use metrolith_model::labels::{LabelIter, push_canonical};
 use metrolith_model::{METRIC_NAME, prefetch};
 
+/// The place of a pair that no series has any more.
+const REMOVED: u32 = u32::MAX;
+
 /// A label name and the pairs that have it.
 #[derive(Debug)]
 pub(super) struct InternedName {
     pub(super) text: Box<str>,
-    pub(super) pairs: Vec<u32>,
-    /// The first bytes of each pair's value, side by side: a scan of them does not wait for memory.
-    initials: Vec<u64>,
+    pub(super) values: LabelValues,
     /// The series that have the label.
     pub(super) series: Postings,
     /// Includes every metric that has had the label.
@@ -57,26 +57,13 @@ impl MetricSet {
     }
 }
 
-impl InternedName {
-    /// The first of `places` in `pairs` whose value may begin with `prefix`.
-    pub(super) fn find_prefix(&self, prefix: &str, places: Range<usize>) -> Option<usize> {
-        let (wanted, mask) = (initials(prefix), !u64::MAX.unbounded_shl(8 * prefix.len().min(8) as u32));
-        self.initials[places.clone()].iter().position(|found| found & mask == wanted).map(|at| places.start + at)
-    }
-}
-
-fn initials(text: &str) -> u64 {
-    text.bytes().take(8).rev().fold(0, |word, byte| word << 8 | u64::from(byte))
-}
-
 /// A label value under its name.
 #[derive(Debug)]
 pub(super) struct InternedPair {
-    pub(super) value: Box<str>,
     pub(super) postings: Postings,
     pub(super) name: u32,
-    /// Index of this pair in [`InternedName::pairs`].
-    at: u32,
+    /// In [`InternedName::values`], or [`REMOVED`].
+    place: u32,
 }
 
 #[derive(Debug, Default)]
@@ -90,7 +77,7 @@ pub(super) struct InvertedIndex {
     by_pair: HashTable<(u32, u32)>,
     /// All series of the tenant.
     pub(super) all: RoaringBitmap,
-    /// Heap bytes of strings and postings (the latter estimated).
+    /// Heap bytes of names and postings (the latter estimated).
     bytes: usize,
 }
 
@@ -151,8 +138,16 @@ impl InvertedIndex {
         &rest[..max.min(rest.len())]
     }
 
+    #[inline]
     pub(super) fn name_text(&self, id: u32) -> &str {
         &self.names[id as usize].text
+    }
+
+    /// The name and the value of a pair that is in use.
+    #[inline]
+    pub(super) fn texts_of(&self, pair: &InternedPair) -> (&str, &str) {
+        let name = &self.names[pair.name as usize];
+        (&name.text, name.values.get(pair.place as usize))
     }
 
     /// One more than the highest pair id.
@@ -160,14 +155,14 @@ impl InvertedIndex {
         self.pairs.len()
     }
 
+    #[inline]
     pub(super) fn pair(&self, id: u32) -> &InternedPair {
         &self.pairs[id as usize]
     }
 
-    /// Requests the memory of the pairs that a slice of a scan of `ids` visits, so that its cache misses overlap.
-    pub(super) fn prefetch_pairs(&self, ids: &[u32]) {
+    /// Requests the postings of the pairs that a slice of a scan of `ids` visits, so that its cache misses overlap.
+    pub(super) fn prefetch_postings(&self, ids: &[u32]) {
         for pair in ids.iter().take(ITEMS_PER_SLICE).map(|id| self.pair(*id)) {
-            pair.value.as_bytes().first().inspect(|byte| prefetch(*byte));
             if let Postings::Bitmap(bitmap) = &pair.postings {
                 prefetch(&**bitmap);
             }
@@ -183,7 +178,7 @@ impl InvertedIndex {
     fn find_id(&self, name: u32, value: &str) -> Option<u32> {
         let is_match = |(id, _): &(u32, u32)| {
             let pair = &self.pairs[*id as usize];
-            pair.name == name && *pair.value == *value
+            pair.name == name && self.texts_of(pair).1 == value
         };
         self.by_pair.find(widen(pair_hash(name, value)), is_match).map(|(id, _)| *id)
     }
@@ -191,11 +186,7 @@ impl InvertedIndex {
     /// Whether a label list equals a label set in canonical form.
     pub(super) fn equals_canonical(&self, list: &[u32], canonical: &str) -> bool {
         let mut labels = LabelIter::over(canonical);
-        let is_prefix = list.iter().all(|id| {
-            let pair = &self.pairs[*id as usize];
-            labels.next().is_some_and(|(n, v)| *pair.value == *v && *self.names[pair.name as usize].text == *n)
-        });
-        is_prefix && labels.next().is_none()
+        self.pairs_in(list).all(|pair| labels.next() == Some(pair)) && labels.next().is_none()
     }
 
     /// Appends the canonical form of a label list.
@@ -205,13 +196,22 @@ impl InvertedIndex {
 
     /// The names and values of a label list.
     pub(super) fn pairs_in<'a>(&'a self, list: &[u32]) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let pairs = list.iter().map(|id| &self.pairs[*id as usize]);
-        pairs.map(|pair| (&*self.names[pair.name as usize].text, &*pair.value))
+        list.iter().map(|id| self.texts_of(self.pair(*id)))
+    }
+
+    /// Like [`Self::pairs_in`], for the names that pass a test. Reads no other value.
+    pub(super) fn pairs_named<'a>(
+        &'a self,
+        list: &[u32],
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let pairs = list.iter().map(|id| self.pair(*id));
+        pairs.filter(move |pair| is_wanted(self.name_text(pair.name))).map(|pair| self.texts_of(pair))
     }
 
     /// The value of a label in a label list, `""` when absent.
     pub(super) fn value_in(&self, list: &[u32], name: &str) -> &str {
-        self.pairs_in(list).find(|(found, _)| *found == name).map_or("", |(_, value)| value)
+        self.pairs_named(list, |found| found == name).next().map_or("", |(_, value)| value)
     }
 
     /// Interns the labels of a new series and writes their pair ids to `list`. `id` must be the highest so far. The
@@ -240,10 +240,7 @@ impl InvertedIndex {
 
     /// Whether `id`, which may be any number, is that of a pair in use with this name and value.
     fn is_pair(&self, id: u32, name: &str, value: &str) -> bool {
-        // A removed pair has an empty value.
-        self.pairs
-            .get(id as usize)
-            .is_some_and(|pair| !value.is_empty() && *pair.value == *value && self.name_text(pair.name) == name)
+        self.pairs.get(id as usize).is_some_and(|pair| pair.place != REMOVED && self.texts_of(pair) == (name, value))
     }
 
     fn intern(&mut self, name: &str, value: &str) -> u32 {
@@ -251,25 +248,13 @@ impl InvertedIndex {
         if let Some(id) = self.find_id(name, value) {
             return id;
         }
-        let at = self.names[name as usize].pairs.len() as u32;
-        let pair = InternedPair { value: Box::from(value), postings: Postings::default(), name, at };
-        self.bytes += text_bytes(value.len());
-        let id = match self.free.pop() {
-            Some(id) => {
-                self.pairs[id as usize] = pair;
-                id
-            }
-            None => {
-                grow_by_an_eighth(&mut self.pairs);
-                self.pairs.push(pair);
-                self.pairs.len() as u32 - 1
-            }
-        };
-        let lists = &mut self.names[name as usize];
-        grow_by_an_eighth(&mut lists.pairs);
-        lists.pairs.push(id);
-        grow_by_an_eighth(&mut lists.initials);
-        lists.initials.push(initials(value));
+        let id = self.free.pop().unwrap_or(self.pairs.len() as u32);
+        let place = self.names[name as usize].values.push(value, id);
+        let pair = InternedPair { postings: Postings::default(), name, place };
+        match self.pairs.get_mut(id as usize) {
+            Some(unused) => *unused = pair,
+            None => push_sparingly(&mut self.pairs, pair),
+        }
         let hash = pair_hash(name, value);
         self.by_pair.insert_unique(widen(hash), (id, hash), |(_, hash)| widen(*hash));
         id
@@ -279,8 +264,7 @@ impl InvertedIndex {
         let id = self.names.len() as u32;
         self.names.push(InternedName {
             text: Box::from(name),
-            pairs: Vec::new(),
-            initials: Vec::new(),
+            values: LabelValues::default(),
             series: Postings::default(),
             metrics: MetricSet::default(),
         });
@@ -299,15 +283,28 @@ impl InvertedIndex {
         for name in &mut self.names {
             name.series.remove_all(&removed);
         }
+        let mut has_lost_values = vec![false; self.names.len()];
         for (id, series) in (0..).zip(series_of_pairs).filter(|(_, series)| *series > 0) {
             let postings = &mut self.pairs[id as usize].postings;
             // Most pairs leave with all their series, as those of a pod do, and need no operation on sets.
             if postings.len() == u64::from(series) {
                 self.bytes -= std::mem::take(postings).estimated_bytes();
                 self.remove_pair(id);
+                has_lost_values[self.pair(id).name as usize] = true;
             } else {
-                self.bytes -= postings.remove_all(&removed);
+                self.bytes -= postings.estimated_bytes();
+                postings.remove_all(&removed);
+                self.bytes += postings.estimated_bytes();
             }
+        }
+        for (name, _) in self.names.iter_mut().zip(has_lost_values).filter(|(_, has_lost)| *has_lost) {
+            name.values.retain(|id, place| {
+                let pair = &mut self.pairs[id as usize];
+                if pair.place != REMOVED {
+                    pair.place = place;
+                }
+                pair.place != REMOVED
+            });
         }
         removed
     }
@@ -319,13 +316,13 @@ impl InvertedIndex {
         // Clones have no spare capacity.
         self.all = old.all.clone();
         self.bytes += 2 * self.all.len() as usize;
-        for name in old.names.iter().filter(|name| !name.pairs.is_empty()) {
+        for name in old.names.iter().filter(|name| !name.values.pairs().is_empty()) {
             let name_id = self.add_name(&name.text);
             self.names[name_id as usize].series = name.series.clone();
             self.names[name_id as usize].metrics = name.metrics;
-            for old_id in &name.pairs {
+            for old_id in name.values.pairs() {
                 let pair = old.pair(*old_id);
-                let id = self.intern(&name.text, &pair.value);
+                let id = self.intern(&name.text, old.texts_of(pair).1);
                 self.pairs[id as usize].postings = pair.postings.clone();
                 self.bytes += pair.postings.estimated_bytes();
                 new_ids[*old_id as usize] = id;
@@ -334,19 +331,14 @@ impl InvertedIndex {
         new_ids
     }
 
+    /// Leaves the value in the list of its name.
     fn remove_pair(&mut self, id: u32) {
-        let pair = &mut self.pairs[id as usize];
-        let (name, at, value) = (pair.name, pair.at, std::mem::take(&mut pair.value));
-        if let Ok(entry) = self.by_pair.find_entry(widen(pair_hash(name, &value)), |(other, _)| *other == id) {
+        let pair = &self.pairs[id as usize];
+        let hash = pair_hash(pair.name, self.texts_of(pair).1);
+        if let Ok(entry) = self.by_pair.find_entry(widen(hash), |(other, _)| *other == id) {
             entry.remove();
         }
-        self.bytes -= text_bytes(value.len());
-        self.names[name as usize].initials.swap_remove(at as usize);
-        let list = &mut self.names[name as usize].pairs;
-        list.swap_remove(at as usize);
-        if let Some(moved) = list.get(at as usize) {
-            self.pairs[*moved as usize].at = at;
-        }
+        self.pairs[id as usize].place = REMOVED;
         self.free.push(id);
     }
 
@@ -363,17 +355,10 @@ impl InvertedIndex {
             + self
                 .names
                 .iter()
-                .map(|n| size_of::<InternedName>() + n.pairs.capacity() * 12 + n.series.bitmap_bytes())
+                .map(|n| size_of::<InternedName>() + n.values.heap_bytes() + n.series.bitmap_bytes())
                 .sum::<usize>()
             + self.by_name.allocation_size()
             + self.by_pair.allocation_size()
-    }
-}
-
-/// Grows a full list by an eighth (at least 4 items), because doubling a large list would waste too much memory.
-fn grow_by_an_eighth<T>(list: &mut Vec<T>) {
-    if list.len() == list.capacity() {
-        list.reserve_exact((list.len() / 8).max(4));
     }
 }
 
@@ -392,20 +377,5 @@ mod tests {
         let metrics =
             |label| ["a", "b"].map(|metric| index.name(label).unwrap().metrics.may_have(MetricBit::of(metric)));
         assert_eq!(["le", "mode", "A"].map(metrics), [[true, false], [false, true], [false, true]]);
-    }
-
-    #[test]
-    fn a_prefix_finds_its_values_after_others_were_removed() {
-        let mut index = InvertedIndex::default();
-        let ids = ["gone", "db-1", "d", "web-frontend-1", "é-1", "db-2"].map(|value| index.intern("pod", value));
-        index.remove_pair(ids[0]);
-        let name = index.name("pod").unwrap();
-        for (prefix, expected) in [("db-", "db-2 db-1"), ("web-frontend", "web-frontend-1"), ("é", "é-1"), ("gone", "")]
-        {
-            let places =
-                std::iter::successors(name.find_prefix(prefix, 0..5), |at| name.find_prefix(prefix, at + 1..5));
-            assert_eq!(Vec::from_iter(places.map(|at| &*index.pair(name.pairs[at]).value)).join(" "), expected);
-        }
-        assert_eq!(name.find_prefix("", 3..5), Some(3));
     }
 }

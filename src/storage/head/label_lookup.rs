@@ -136,12 +136,9 @@ impl HeadReader<'_> {
             let names = tenant.index.names_from(0, usize::MAX);
             let label = match search.label.map(|label| tenant.index.name(label)) {
                 Some(None) => return Ok(false),
-                label => label.flatten(),
+                label => label.flatten().map(|label| &label.values),
             };
-            let end = *scan.end.get_or_insert(label.map_or(names.len(), |label| label.pairs.len()));
-            if let Some(label) = label.filter(|_| prefix.is_empty()) {
-                tenant.index.prefetch_pairs(&label.pairs[scan.next..end]);
-            }
+            let end = *scan.end.get_or_insert(label.map_or(names.len(), |values| values.pairs().len()));
             let mut work = 0;
             while work < SLICE_WORK {
                 if let Some(label) = label.filter(|_| !prefix.is_empty()) {
@@ -150,9 +147,9 @@ impl HeadReader<'_> {
                 if scan.next == end {
                     return Ok(false);
                 }
-                let (text, postings) = match label.map(|label| tenant.index.pair(label.pairs[scan.next])) {
-                    Some(pair) => (&pair.value, &pair.postings),
-                    None => (&names[scan.next].text, &names[scan.next].series),
+                let (text, postings) = match label {
+                    Some(values) => (values.get(scan.next), &tenant.index.pair(values.pairs()[scan.next]).postings),
+                    None => (&*names[scan.next].text, &names[scan.next].series),
                 };
                 work += VALUE_WORK + text.len();
                 let below = scan.rejected.take();

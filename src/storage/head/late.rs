@@ -87,10 +87,10 @@ impl Head {
                 samples.iter_mut().for_each(|late| late.verdict = Verdict::UnknownSeries);
                 continue;
             };
-            let before = series.heap_bytes();
-            series.mark_already_stored(samples, &mut late.columns);
-            series.insert_late(samples, &mut self.windows, &mut late.columns);
-            self.series_bytes = self.series_bytes + series.heap_bytes() - before;
+            series.counted((&mut self.series_bytes, &mut self.tenants), |series| {
+                series.mark_already_stored(samples, &mut late.columns);
+                series.insert_late(samples, &mut self.windows, &mut late.columns);
+            });
         }
         late.verdicts.extend(late.samples.drain(..).map(|late| (late.row, late.verdict)));
         late.windows_to_open.clear();

@@ -165,7 +165,7 @@ impl HeadReader<'_> {
         if matches!((m.op, &*m.value), (MatchOp::Regex, ".+") | (MatchOp::NotEqual, "")) {
             return name.series.intersect_into(ids);
         }
-        let tested = name.pairs.len() / if m.prefix().is_empty() { 1 } else { SKIPS_PER_TEST };
+        let tested = name.values.pairs().len() / if m.prefix().is_empty() { 1 } else { SKIPS_PER_TEST };
         if ids.len() < SCAN_VALUES_FACTOR * tested as u64 {
             *ids = self.filter_by_series_scan(m, ids);
         } else if matches_absent {
@@ -176,7 +176,7 @@ impl HeadReader<'_> {
     }
 
     pub(super) fn value_count(&self, label: &str) -> usize {
-        self.current().and_then(|(_, tenant)| tenant.index.name(label)).map_or(0, |name| name.pairs.len())
+        self.current().and_then(|(_, tenant)| tenant.index.name(label)).map_or(0, |name| name.values.pairs().len())
     }
 
     /// Whether visiting the series `ids` is faster than scanning the values of `label`.
@@ -209,19 +209,19 @@ impl HeadReader<'_> {
         let (.., found) = infallible(self.scan_index(ValueScan::default, |tenant, (next, end, found)| {
             let Some(name) = tenant.index.name(label) else { return Ok(false) };
             if *next == 0 {
-                *end = name.pairs.len();
+                *end = name.values.pairs().len();
             }
             let (mut work, mut lists) = (0, Vec::new());
             while work < SLICE_WORK {
                 let slice_end = (*end).min(*next + SKIPS_PER_SLICE);
-                let Some(at) = name.find_prefix(prefix, *next..slice_end) else {
+                let Some(at) = name.values.find_prefix(prefix, *next..slice_end) else {
                     *next = slice_end;
                     break;
                 };
-                let pair = tenant.index.pair(name.pairs[at]);
-                work += at - *next + VALUE_WORK + pair.value.len();
+                let value = name.values.get(at);
+                work += at - *next + VALUE_WORK + value.len();
                 *next = at + 1;
-                lists.extend(test(&pair.value).then_some(&pair.postings));
+                lists.extend(test(value).then(|| &tenant.index.pair(name.values.pairs()[at]).postings));
             }
             *found |= Postings::union(&lists);
             Ok(*next < *end)

@@ -45,6 +45,7 @@ mod index;
 mod keys;
 mod label_lookup;
 mod label_test;
+mod label_values;
 mod late;
 mod matching;
 pub mod messages;

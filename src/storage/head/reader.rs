@@ -139,13 +139,13 @@ impl<'a> HeadReader<'a> {
         selection: SampleSelection,
         mut visit: impl FnMut(&Head, &HeadTenant, &MemSeries) -> Result<(), E>,
     ) -> Result<(), E> {
-        // The iterator's `len` would count the bits of its bitmap on every call.
         let (all, mut ids, mut preserved) = (ids, ids.iter().peekable(), Preserved::default());
         loop {
             let Some((head, tenant)) = self.current() else { return Ok(()) };
             for _ in 0..ITEMS_PER_SLICE / PREFETCHED_SERIES {
                 let mut group = SmallVec::<&MemSeries, PREFETCHED_SERIES>::new();
-                group.extend(ids.by_ref().take(PREFETCHED_SERIES).filter_map(|id| head.series_by_id(id)));
+                // Adapters ask for the iterator's length, which counts the bits of its bitmap each time.
+                group.extend((0..PREFETCHED_SERIES).filter_map(|_| head.series_by_id(ids.next()?)));
                 let with_chunks = || group.iter().filter(|series| !series.needs_no_chunk(selection));
                 with_chunks().for_each(|series| series.prefetch_recent());
                 with_chunks().for_each(|series| series.prefetch_sealed(selection.range));

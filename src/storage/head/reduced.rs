@@ -24,10 +24,18 @@ pub struct LabelPairs {
 impl LabelPairs {
     /// Name, value and number of series, in no order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str, u64)> {
-        let mut begin = 0;
-        self.values.iter().map(move |(name, end, series)| {
-            let value = std::mem::replace(&mut begin, *end)..*end;
-            (&*self.names[*name as usize], &self.texts[value], *series)
+        self.by_name(usize::MAX).flat_map(|(name, values)| values.map(move |(value, series)| (name, value, series)))
+    }
+
+    /// Each name with its values and their numbers of series, `max` values at a time.
+    pub fn by_name(&self, max: usize) -> impl Iterator<Item = (&str, impl Iterator<Item = (&str, u64)>)> {
+        let mut next = 0;
+        self.values.chunk_by(|a, b| a.0 == b.0).flat_map(move |values| values.chunks(max)).map(move |values| {
+            let mut begin = std::mem::replace(&mut next, values[values.len() - 1].1);
+            let counts = values
+                .iter()
+                .map(move |(_, end, series)| (&self.texts[std::mem::replace(&mut begin, *end)..*end], *series));
+            (&*self.names[values[0].0 as usize], counts)
         })
     }
 

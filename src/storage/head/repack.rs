@@ -123,11 +123,9 @@ impl Head {
     pub fn put_repacked(&mut self, repacked: &RepackedChunks) {
         for (id, run, joined) in &repacked.0 {
             let Some(series) = self.ids.get(*id).and_then(|slot| self.slab.get_mut(slot)) else { continue };
-            let before = series.heap_bytes();
-            let Some((generation, window)) = series.replace_run(run, joined).zip(window_of(joined.first_t())) else {
-                continue;
-            };
-            self.series_bytes = self.series_bytes + series.heap_bytes() - before;
+            let generation =
+                series.counted((&mut self.series_bytes, &mut self.tenants), |it| it.replace_run(run, joined));
+            let Some((generation, window)) = generation.zip(window_of(joined.first_t())) else { continue };
             let run_bytes: usize = run.iter().map(|chunk| chunk.bytes().len()).sum();
             self.windows.subtract_bytes(window, generation, run_bytes.saturating_sub(joined.bytes().len()));
         }

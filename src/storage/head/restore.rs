@@ -279,6 +279,8 @@ impl Restorer {
             self.head.to_repack.insert(id, i64::MIN);
         }
         self.head.series_bytes += series.heap_bytes();
+        let chunks = &mut self.head.tenants[tenant as usize].chunks;
+        *chunks = chunks.saturating_add(series.chunks());
         Ok(())
     }
 
@@ -325,7 +327,7 @@ impl Restorer {
         let Some(tenant) = self.head.tenants.last_mut() else {
             return Err(SectionError::Malformed("the count of omitted chunks comes before its tenant"));
         };
-        tenant.omitted_chunks = take_varint(data)?;
+        tenant.chunks = tenant.chunks.saturating_add(take_varint(data)?);
         Ok(())
     }
 

@@ -56,11 +56,10 @@ impl<'a> Projection<'a> {
 
     fn labels_of(&mut self, head: &Head, series: &MemSeries) -> Labels {
         if !self.names.is_empty() {
+            let is_wanted = |name: &str| self.lengths >> (name.len() % 64) & 1 == 1 && self.names.contains(&name);
+            let list = head.labels.get(series.labels_at, series.label_count);
             let mut pairs = SmallVec::<(&str, &str), 8>::new();
-            pairs.extend(
-                head.pairs_of(series)
-                    .filter(|(name, _)| self.lengths >> (name.len() % 64) & 1 == 1 && self.names.contains(name)),
-            );
+            pairs.extend(head.tenants[series.tenant as usize].index.pairs_named(list, is_wanted));
             if !self.last.iter().eq(pairs.iter().copied()) {
                 self.last = Labels::from_sorted(pairs.iter().copied());
             }

@@ -32,8 +32,9 @@ impl SymbolWriter {
             if numbers[*id as usize] == NEW {
                 self.count += 1;
                 numbers[*id as usize] = self.count;
-                put_str(out, index.name_text(index.pair(*id).name));
-                put_str(out, &index.pair(*id).value);
+                let (name, value) = index.texts_of(index.pair(*id));
+                put_str(out, name);
+                put_str(out, value);
             }
         }
     }

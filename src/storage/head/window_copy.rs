@@ -109,8 +109,8 @@ impl CopiedSeries {
         let start = self.lists.len();
         for id in head.labels.get(series.labels_at, series.label_count) {
             let position = *known.positions[*id as usize].get_or_insert_with(|| {
-                let pair = index.pair(*id);
-                self.add_pair(index.name_text(pair.name), &pair.value)
+                let (name, value) = index.texts_of(index.pair(*id));
+                self.add_pair(name, value)
             });
             self.lists.push(position);
         }
