@@ -19,8 +19,27 @@ const RUN: usize = 16;
 
 /// The number of steps in the first `runs` that have no float. Without a branch for each step, this is vectorised.
 #[inline]
-fn absent_steps<'a>(runs: impl Iterator<Item = &'a [f64; RUN]>) -> usize {
-    RUN * runs.take_while(|run| run.iter().fold(0, |bits, v| bits | (v.to_bits() ^ ABSENT.to_bits())) == 0).count()
+fn absent_steps<'a>(runs: impl ExactSizeIterator<Item = &'a [f64; RUN]>) -> usize {
+    if runs.len() == 0 {
+        return 0;
+    }
+    vectorised(
+        #[inline(always)]
+        || {
+            let mut steps = 0;
+            for run in runs {
+                let mut bits = 0;
+                for v in run {
+                    bits |= v.to_bits() ^ ABSENT.to_bits();
+                }
+                if bits != 0 {
+                    break;
+                }
+                steps += RUN;
+            }
+            steps
+        },
+    )
 }
 
 #[derive(Debug, Clone, PartialEq)]
