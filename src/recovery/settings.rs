@@ -228,7 +228,7 @@ impl Recovery {
 
     async fn restore_tenant(&self, tenant: &TenantId, settings: TenantSettings) -> Result<(), Error> {
         if !settings.limits.is_empty() && !self.meta().views.current().limits.contains_key(tenant) {
-            tenant_limits::set(self.meta(), &self.config, tenant.clone(), settings.limits).await?;
+            tenant_limits::set(self.meta(), &self.config, (tenant.clone(), settings.limits), None).await?;
         }
         let (mut pushed, present) = (settings.pushed, self.alerting.state.read().pushed.tenants.get(tenant).cloned());
         present.unwrap_or_default().by_key.keys().for_each(|key| drop(pushed.remove(key.canonical())));

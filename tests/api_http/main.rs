@@ -61,6 +61,7 @@ mod top_queries;
 mod ui;
 mod undoing;
 mod usage;
+mod versions;
 mod ways;
 mod writing;
 

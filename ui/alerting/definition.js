@@ -106,7 +106,8 @@ export function findDefinition(group, rule) {
 /**
  * Replaces `before` with `after` in a group. Without `before` it adds a rule, and without `after` it removes one.
  * A change that the group already has is not made again, since the answer to an earlier attempt may have been lost.
- * @param {Group} group @param {Definition | undefined} before @param {Definition | undefined} after @returns {Group}
+ * @template {Group} G
+ * @param {G} group @param {Definition | undefined} before @param {Definition | undefined} after @returns {G}
  */
 export function replaceRule(group, before, after) {
   const index = before ? group.rules.findIndex((rule) => isSameRule(rule, before)) : -1;

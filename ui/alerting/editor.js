@@ -1,13 +1,13 @@
 /**
  * Adds, changes and deletes one rule through the configuration API.
  *
- * *Invariants:* the API replaces whole groups, so a group is read again just before it is written, and a rule that has
- * changed since it was opened is not overwritten; what was typed stays until it is saved or cancelled.
+ * *Invariants:* the API replaces whole groups, so a group is read again, and written only if it still has that version;
+ * a rule that has changed since it was opened is not overwritten; what was typed stays until it is saved or cancelled.
  * *Not here:* the conversion between fields and rules (definition.js); trials (trial.js).
  */
 
-import { Fragment, h, useRef, useState } from '../vendor/libs.js';
-import { ApiError, call, request, useLoad } from '../core/api.js';
+import { Fragment, h, useState } from '../vendor/libs.js';
+import { ApiError, call, rebased, request, useLoad } from '../core/api.js';
 import { syntaxProblem } from '../core/promql.js';
 import { href, hrefWith, minute, navigate, param } from '../core/state.js';
 import { parseDuration } from '../core/time.js';
@@ -23,7 +23,7 @@ import { Trial } from './trial.js';
 
 /** @typedef {import('../core/api.js').CallOptions} CallOptions */
 /** @typedef {import('./definition.js').Definition} Definition */
-/** @typedef {import('./definition.js').Group} Group */
+/** @typedef {import('./definition.js').Group & {version: string}} Group */
 /** @typedef {import('./definition.js').Fields & Record<'file' | 'group' | 'interval', string>} Fields */
 /** @typedef {{file: string, group: Group, definition: Definition}} Stored */
 /** @typedef {{definition: Definition, interval?: number, offset?: string}} Attempt */
@@ -43,9 +43,10 @@ function pathOf(...names) {
  */
 async function readGroup(file, name, options) {
   try {
-    return await call(pathOf(file, name), { format: 'json' }, options);
+    const { data, version } = await (await request(pathOf(file, name), { format: 'json' }, options)).json();
+    return { ...data, version };
   } catch (error) {
-    if (error instanceof ApiError && error.status === 404) return { name, rules: [] };
+    if (error instanceof ApiError && error.status === 404) return { name, rules: [], version: '0' };
     throw error;
   }
 }
@@ -54,11 +55,12 @@ async function readGroup(file, name, options) {
  * The API accepts no group without rules, so such a group is deleted.
  * @param {string} file @param {Group} group @param {CallOptions} options
  */
-function writeGroup(file, group, options) {
-  if (group.rules.length === 0) return request(pathOf(file, group.name), {}, { ...options, method: 'DELETE' });
+function writeGroup(file, { version, ...group }, options) {
+  const params = { if_version: version };
+  if (group.rules.length === 0) return request(pathOf(file, group.name), params, { ...options, method: 'DELETE' });
   // JSON is YAML.
   const body = JSON.stringify(group);
-  return request(pathOf(file), {}, { ...options, method: 'POST', body, contentType: 'application/yaml' });
+  return request(pathOf(file), params, { ...options, method: 'POST', body, contentType: 'application/yaml' });
 }
 
 /** @param {import('./model.js').Rule | undefined} rule @param {CallOptions} options @returns {Promise<Stored>} */
@@ -175,11 +177,11 @@ function RuleForm({ stored, file = '', group = '' }) {
     group: stored?.group.name ?? group, interval: stored?.group.interval ?? '',
   };
   // The draft of a new rule returns from whichever group the form is opened.
-  const { fields, notice, change, forget } = useDraft(['rule', stored ? initial : param('q')], initial, DRAFT_SECONDS);
+  const { fields, notice, change, forget } = useDraft(['rule', stored ? initial : param('q')],
+    { ...initial, sent: /** @type {Definition[]} */ ([]) }, DRAFT_SECONDS);
   const [errors, setErrors] = useState(/** @type {Partial<Fields>} */ ({}));
   const [tried, setTried] = useState(/** @type {{attempt: Attempt, fields: Fields} | undefined} */ (undefined));
   const { busy, error, run } = useAction(`Save or try the rule ${fields.name}`);
-  const sent = useRef(/** @type {Definition[]} */ ([]));
   const validRule = async (/** @type {boolean} */ isSaving) => {
     const read = await readFields(fields, isSaving);
     setErrors(read.errors);
@@ -192,12 +194,16 @@ function RuleForm({ stored, file = '', group = '' }) {
   const onSave = () => run(async (options) => {
     const definition = await validRule(true);
     if (!definition) return false;
-    const target = await targetGroup(fields, stored, options);
-    // An earlier attempt may have arrived although its answer did not. This one then replaces it.
-    const arrived = sent.current.findLast((earlier) => target.rules.some((rule) => isSameRule(rule, earlier)));
-    const changed = replaceRule(target, arrived ?? stored?.definition, definition);
-    sent.current.push(definition);
-    await writeGroup(fields.file, changed, options);
+    await rebased(async () => {
+      const target = await targetGroup(fields, stored, options);
+      // An earlier attempt may have arrived although its answer did not. This one then replaces it.
+      // A new rule of another name may have been typed over an old draft.
+      const sent = fields.sent.filter(({ alert, record }) => stored || (alert ?? record) === fields.name.trim());
+      const arrived = sent.findLast((earlier) => target.rules.some((rule) => isSameRule(rule, earlier)));
+      const changed = replaceRule(target, arrived ?? stored?.definition, definition);
+      change({ sent: [...fields.sent, definition] });
+      await writeGroup(fields.file, changed, options);
+    });
     forget();
     return true;
   }, (saved) => saved && navigate(href('rules', { file: fields.file, group: fields.group, origin: 'api' })));
@@ -235,10 +241,10 @@ export function Editor({ id }) {
 
 /** @param {{rule: import('./model.js').Rule, onClose: () => void, onDeleted: () => void}} props */
 export function DeleteDialog({ rule, onClose, onDeleted }) {
-  const run = async (/** @type {CallOptions} */ options) => {
+  const run = (/** @type {CallOptions} */ options) => rebased(async () => {
     const { file, group, definition } = await readStored(rule, options);
     await writeGroup(file, replaceRule(group, definition, undefined), options);
-  };
+  });
   const effect = rule.type === 'alerting' ? 'Its alerts end at once.' : 'Its series get no new samples.';
   return h(Confirm, { title: `Delete ${rule.name}`, verb: 'Delete the rule', run, onClose, onDone: onDeleted },
     h('p', null, `${effect} Stored samples stay.`));

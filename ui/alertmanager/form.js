@@ -35,7 +35,7 @@ const DRAFT_SECONDS = 3600;
  * @returns {Promise<string>}
  */
 export async function saveSilence({ updatedAt, ...silence }, key, options) {
-  const response = await request('/alertmanager/api/v2/silences', { if_updated_at: updatedAt, idempotency_key: key },
+  const response = await request('/alertmanager/api/v2/silences', { if_version: updatedAt, idempotency_key: key },
     { ...options, method: 'POST', contentType: 'application/json', body: JSON.stringify(silence) });
   return (await response.json()).silenceID;
 }

@@ -39,7 +39,7 @@ function stateSign({ status: { state }, startsAt, endsAt }) {
 function Expire({ silence: { id, updatedAt, alerts }, onClose }) {
   /** @type {import('../parts/actions.js').Action} */
   const run = (options) =>
-    request(`/alertmanager/api/v2/silence/${id}`, { if_updated_at: updatedAt }, { ...options, method: 'DELETE' });
+    request(`/alertmanager/api/v2/silence/${id}`, { if_version: updatedAt }, { ...options, method: 'DELETE' });
   return h(Confirm, { title: 'Expire the silence', verb: 'Expire', run, onClose },
     h('p', null, `It matches ${formatCount(alerts, 'firing alert')}. What nothing else mutes is sent again.`));
 }

@@ -2,12 +2,12 @@
  * Tenants with their limits beside their use.
  *
  * *Invariants:* an operator sees all tenants, paged by the node, and any other user the current one; a change of one
- * limit keeps the others, as they are at that moment.
+ * limit keeps the others, as they are at that moment, and undoes no colleague's change of it.
  * *Not here:* checking a new limit, which the node does.
  */
 
 import { h, useState } from '../vendor/libs.js';
-import { call, useLoad } from '../core/api.js';
+import { call, rebased, useLoad } from '../core/api.js';
 import { formatValue } from '../core/format.js';
 import { href, hrefWith, param, setParams } from '../core/state.js';
 import { parseDuration } from '../core/time.js';
@@ -21,7 +21,7 @@ import { choice, offset, PAGE_SIZE, Pages } from '../parts/params.js';
  * @typedef {{name: string, used: number | null, limit: number | null}} LimitUse
  * @typedef {{tenant: string, utilisation: number, usage: LimitUse[], limits: Record<string, string>,
  *   origins: Record<string, 'api' | 'overrides'>, configuredLimits: Record<string, string>,
- *   fileOnlyLimits: string[]}} Tenant
+ *   fileOnlyLimits: string[], apiLimits: Record<string, string>, version: string}} Tenant
  */
 
 const SERIES_LIMIT = 'max_global_series_per_user';
@@ -56,14 +56,18 @@ function overrides(tenant) {
 }
 
 /** @param {{tenant: Tenant, name: string, onClose: () => void}} props */
-function LimitDialog({ tenant: { tenant, limits, configuredLimits }, name, onClose }) {
+function LimitDialog({ tenant: current, name, onClose }) {
+  const [seen] = useState(current);
+  const { tenant, limits, configuredLimits } = seen;
   const [value, setValue] = useState(limits[name]);
   const path = `admin/tenants/${encodeURIComponent(tenant)}/limits`;
-  const run = async () => {
-    const { apiLimits } = await call(path, {}, { tenant });
+  const run = () => rebased(async () => {
+    const { apiLimits, version } = await call(path, {}, { tenant });
     const body = JSON.stringify({ ...apiLimits, [name]: value.trim() || undefined });
-    await call(path, {}, { method: 'PUT', body, contentType: 'application/json', tenant });
-  };
+    // With the earlier version, the node accepts only what is stored already.
+    const params = { if_version: apiLimits[name] === seen.apiLimits[name] ? version : seen.version };
+    await call(path, params, { method: 'PUT', body, contentType: 'application/json', tenant });
+  });
   const configured = (configuredLimits[name] ?? limits[name]) || 'not set';
   return h(Confirm, { title: `Change a limit of ${tenant}`, verb: 'Save', run, onClose, harmless: true },
     h(TextField, { label: name, value, onInput: setValue }),

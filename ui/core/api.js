@@ -151,6 +151,15 @@ export async function call(path, params, options) {
   return data;
 }
 
+/**
+ * Runs `change`, which reads something, edits it, and writes it with `if_version`. Begins again if a colleague's
+ * write came between. @param {() => Promise<unknown>} change @returns {Promise<unknown>}
+ */
+export function rebased(change, attempts = 3) {
+  return change().catch((error) =>
+    (error.status === 409 && attempts > 1 ? rebased(change, attempts - 1) : Promise.reject(error)));
+}
+
 /** Calls a route of one tenant for each. @param {string} path @param {Params} params @param {AbortSignal} signal */
 export function callEach(path, params, signal) {
   const names = tenants.value.length > 1 ? tenants.value : [undefined];

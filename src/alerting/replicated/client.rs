@@ -9,10 +9,13 @@
 use std::time::Duration;
 
 use super::command::Command;
+use super::definition::GroupKey;
+use super::if_version::IfVersion;
 use super::machine::AlertingStateHandle;
 use super::state::CommandRejection;
 use crate::messages::RaiseLevel;
 use metrolith_catalog::meta;
+use metrolith_catalog::meta::protocol::VERSIONED_CHANGES;
 use metrolith_model::error::{Error, HasKind, Kind};
 use metrolith_raft::{Group, GroupId, Host};
 
@@ -69,6 +72,24 @@ impl Client {
     pub async fn propose<C: Command>(&self, command: &C) -> Result<Result<C::CommandReply, CommandRejection>, Error> {
         self.record_level().await?;
         self.send(command).await
+    }
+
+    /// Proposes a change of a group. It is rejected as stale if the group has another version than `seen`.
+    pub async fn propose_if<C: Command>(
+        &self,
+        (key, seen): (&GroupKey, Option<u64>),
+        command: &C,
+    ) -> Result<Result<C::CommandReply, CommandRejection>, Error> {
+        if let Some(version) = seen {
+            if self.meta.views.current().protocol_level() >= VERSIONED_CHANGES {
+                return self.propose(&IfVersion { key, version, command }).await;
+            }
+            self.barrier().await?;
+            if self.state.read().version_of(key) != version {
+                return Ok(Err(CommandRejection::Stale));
+            }
+        }
+        self.propose(command).await
     }
 
     /// Makes sure that the next command is applied at the level that this node sees.

@@ -51,6 +51,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::ArrangeSteps::KIND, super::arrangement::apply),
     (proto::ForgetLate::KIND, super::late::apply),
     (proto::HaStandby::KIND, super::standbys::apply),
+    (super::if_version::KIND, super::if_version::apply),
 ];
 
 /// Whether this release can apply an entry.

@@ -26,6 +26,7 @@ mod external_labels;
 pub(crate) mod failed_writes;
 pub(crate) mod failed_writes_client;
 pub(crate) mod file_commands;
+mod if_version;
 pub(crate) mod inheritance;
 mod late;
 mod late_period;

@@ -44,18 +44,20 @@ fn check_limit(resource: &str, setting: &str, max: u64, count: usize) -> Result<
     Err(format!("per-user {resource} limit (limit: {max} actual: {count}) exceeded: limits.{setting}"))
 }
 
+/// Rejects the change as stale if the group has another version than `seen`.
 pub async fn set_group(
     client: &Client,
-    key: GroupKey,
+    key: &GroupKey,
     definition: Definition,
+    seen: Option<u64>,
 ) -> Result<Result<(), CommandRejection>, Error> {
     // With `AdoptGroup`, new rules inherit the alerts of identical rules in other groups. A second `AdoptGroup` before
     // the first evaluation would overwrite the inherited alerts, so `SetGroup` is proposed in that case.
     let has_unevaluated_alerts = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
-    let has_adopted = client.state.group(&key).is_some_and(|group| group.rules.iter().any(has_unevaluated_alerts));
-    let command = SetGroup { key, definition };
+    let has_adopted = client.state.group(key).is_some_and(|group| group.rules.iter().any(has_unevaluated_alerts));
+    let command = SetGroup { key: key.clone(), definition };
     match has_adopted {
-        true => client.propose(&command).await,
-        false => client.propose(&AdoptGroup(command)).await,
+        true => client.propose_if((key, seen), &command).await,
+        false => client.propose_if((key, seen), &AdoptGroup(command)).await,
     }
 }

@@ -46,6 +46,7 @@ mod tenant;
 mod tenant_pattern;
 mod times;
 mod ui;
+mod version;
 mod write;
 
 use std::sync::Arc;

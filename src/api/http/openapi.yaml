@@ -894,11 +894,11 @@ paths:
     get: {tags: [rules], operationId: list_rule_groups, summary: All groups of the tenant as YAML, parameters: [*p_tenant, &p_subtype {name: subtype, in: query, description: 'Grafana sends this. With any value, the read-only groups of rule files and PrometheusRules are listed too', schema: {type: string}}], responses: *accepted}
   /prometheus/config/v1/rules/{namespace}:
     get: {tags: [rules], operationId: list_namespace, summary: The groups of a namespace as YAML, parameters: [*p_tenant, &p_namespace {name: namespace, in: path, required: true, description: Rule namespace, schema: {type: string}}, *p_subtype], responses: *accepted}
-    post: {tags: [rules], operationId: set_rule_group, summary: Creates or replaces a rule group from the YAML body, parameters: [*p_tenant, *p_namespace], requestBody: {$ref: '#/components/requestBodies/RuleGroup'}, responses: *accepted}
+    post: {tags: [rules], operationId: set_rule_group, summary: Creates or replaces a rule group from the YAML body, parameters: [*p_tenant, *p_namespace, &p_version {name: if_version, in: query, description: 'The `version` that the client has read, or 0 if there was nothing. If another one is stored, and not what this request asks for, the answer is 409', schema: {type: string, pattern: '^[0-9]+$'}}], requestBody: {$ref: '#/components/requestBodies/RuleGroup'}, responses: *accepted}
     delete: {tags: [rules], operationId: delete_namespace, summary: Removes the groups of a namespace, parameters: [*p_tenant, *p_namespace], responses: *accepted}
   /prometheus/config/v1/rules/{namespace}/{group}:
     get: {tags: [rules], operationId: get_rule_group, summary: A group as YAML, parameters: [*p_tenant, *p_namespace, &p_group {name: group, in: path, required: true, description: Group name, schema: {type: string}}, {name: format, in: query, description: '`json` returns the group as the `data` of a success response', schema: {enum: [yaml, json], default: yaml}}], responses: *accepted}
-    delete: {tags: [rules], operationId: delete_rule_group, summary: Removes a group, parameters: [*p_tenant, *p_namespace, *p_group], responses: *accepted}
+    delete: {tags: [rules], operationId: delete_rule_group, summary: Removes a group, parameters: [*p_tenant, *p_namespace, *p_group, *p_version], responses: *accepted}
   /api/v1/rules/{namespace}:
     get: {tags: [rules], operationId: list_namespace_cortex, summary: The groups of a namespace as YAML, parameters: [*p_tenant, *p_namespace], responses: *accepted}
     post: {tags: [rules], operationId: set_rule_group_cortex, summary: Creates or replaces a rule group from the YAML body, parameters: [*p_tenant, *p_namespace], requestBody: {$ref: '#/components/requestBodies/RuleGroup'}, responses: *accepted}
@@ -1116,7 +1116,7 @@ paths:
         `limits` are in effect. `apiLimits` were set by PUT, and `configuredLimits` has the values that they replace.
         `origins` is `api` or `overrides` for each limit that does not come from the section `limits`. PUT rejects the
         limits in `fileOnlyLimits`. Each tenant of `admin/tenants` and `status/tenant` has these fields too.
-      parameters: &limited_tenant [{name: tenant, in: path, required: true, description: The tenant; it need not have data yet, schema: {type: string}}]
+      parameters: [&limited_tenant {name: tenant, in: path, required: true, description: The tenant; it need not have data yet, schema: {type: string}}]
       responses: &tenant_limits
         '200':
           description: The limits now in effect
@@ -1131,6 +1131,7 @@ paths:
                   overridden: [ingestion_rate, max_global_series_per_user, retention]
                   origins: {ingestion_rate: api, max_global_series_per_user: api, retention: overrides}
                   apiLimits: {ingestion_rate: '5000', max_global_series_per_user: '500000'}
+                  version: '8017262349315487220'
                   configuredLimits: {ingestion_rate: '0', max_global_series_per_user: '2000000'}
                   fileOnlyLimits: [out_of_order_time_window, retention, retention_1h, retention_rules, rollups]
         default: {$ref: '#/components/responses/Error'}
@@ -1141,7 +1142,7 @@ paths:
       description: |
         Replaces all `apiLimits` of the tenant: a limit that the body omits returns to its configured value. An unknown,
         invalid or file-only limit gets 400 with its name in `details.limit`, and nothing changes.
-      parameters: *limited_tenant
+      parameters: [*limited_tenant, *p_version]
       requestBody:
         required: true
         content:
@@ -1149,7 +1150,7 @@ paths:
             schema: {type: object, additionalProperties: {type: [string, number, boolean]}}
             example: {max_global_series_per_user: 500000, ingestion_rate: '5000'}
       responses: *tenant_limits
-    delete: {tags: [operators], operationId: clear_tenant_limits, summary: Removes the limits that PUT has set, parameters: *limited_tenant, responses: *tenant_limits}
+    delete: {tags: [operators], operationId: clear_tenant_limits, summary: Removes the limits that PUT has set, parameters: [*limited_tenant, *p_version], responses: *tenant_limits}
   /-/ready:
     get:
       tags: [operators]
@@ -1246,7 +1247,7 @@ paths:
       summary: 'Creates a silence, or updates the one with `id`'
       parameters:
       - *p_tenant
-      - &am_version {name: if_updated_at, in: query, description: 'The `updatedAt` of the silence as the client has seen it. If the silence has changed since, the answer is 409', schema: {$ref: '#/components/schemas/Time'}}
+      - &am_version {name: if_version, in: query, description: 'The `updatedAt` of the silence as the client has seen it. If the silence has changed since, the answer is 409', schema: {$ref: '#/components/schemas/Time'}}
       - {name: idempotency_key, in: query, description: 'A random text. Requests with the same key create at most one silence; one with other values gets 409', schema: {type: string}}
       requestBody: {required: true, content: {application/json: {schema: {type: object, required: [matchers, startsAt, endsAt, createdBy, comment]}}}}
       responses: {'200': *am_ok, '400': *am_error, '404': *am_error, '409': *am_error, '413': *am_error, '415': *am_error, '422': *am_error, '429': *am_error, '503': *am_error, default: {$ref: '#/components/responses/PlainError'}}
@@ -1404,7 +1405,7 @@ components:
       required: [status, errorType, error]
       properties:
         status: {const: error}
-        errorType: {enum: [bad_data, execution, canceled, timeout, internal, unavailable, not_found, forbidden]}
+        errorType: {enum: [bad_data, execution, canceled, timeout, internal, unavailable, not_found, forbidden, conflict]}
         error: {type: string}
         details:
           description: Present in errors that a client can react to

@@ -39,6 +39,8 @@ pub(super) enum ErrorType {
     Forbidden,
     /// A limit is reached; the client may retry later.
     TooManyRequests,
+    /// The request names a version that is no longer stored.
+    Conflict,
 }
 
 impl ErrorType {
@@ -56,6 +58,7 @@ impl ErrorType {
             Self::NotFound => ("not_found", StatusCode::NOT_FOUND),
             Self::TooManyRequests => ("too_many_requests", StatusCode::TOO_MANY_REQUESTS),
             Self::Forbidden => ("forbidden", StatusCode::FORBIDDEN),
+            Self::Conflict => ("conflict", StatusCode::CONFLICT),
         }
     }
 }
@@ -252,6 +255,10 @@ struct HtmlSafe;
 
 impl serde_json::ser::Formatter for HtmlSafe {
     fn write_string_fragment<W: ?Sized + std::io::Write>(&mut self, writer: &mut W, text: &str) -> std::io::Result<()> {
+        // Bytes are tested several times as fast as characters. Both separators begin with 0xe2.
+        if !text.bytes().fold(false, |found, byte| found | matches!(byte, b'<' | b'>' | b'&' | 0xe2)) {
+            return writer.write_all(text.as_bytes());
+        }
         let mut rest = text;
         while let Some(at) = rest.find(['<', '>', '&', '\u{2028}', '\u{2029}']) {
             let c = rest[at..].chars().next().unwrap_or_default();

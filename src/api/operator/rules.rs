@@ -94,7 +94,7 @@ pub(super) async fn apply(client: &Client, config: &LiveConfig, pass: Pass<Owner
             let key = GroupKey { tenant, origin: GroupOrigin::Api, namespace, name: definition.group.name.clone() };
             surplus.remove(&key);
             if client.state.group(&key).is_none_or(|group| group.definition.group != definition.group) {
-                let reply = set_group(client, key, definition.clone()).await.map_err(|e| e.to_string())?;
+                let reply = set_group(client, &key, definition.clone(), None).await.map_err(|e| e.to_string())?;
                 outcome = outcome.and(reply.map_err(|rejection| format!("{}: {rejection}", owner.1)));
             }
         }

@@ -6,7 +6,8 @@
 //!          31 set the restrictions of the web configuration (level 15),
 //!          32 set the founders (level 15),
 //!          33 set the end of a tenant's drill (level 15),
-//!          34 split a shard for a tenant (level 15)
+//!          34 split a shard for a tenant (level 15),
+//!          35 set a tenant's limits if they have a version (level 15)
 //! ```
 //!
 //! *Invariants:* a node proposes one only once all nodes have its level.
@@ -23,7 +24,8 @@ use super::command::{VERSION, decode_epoch, decode_init, encode_epoch, encode_in
 use super::editor::to_error;
 use super::shard_map::Widths;
 use super::split::Split;
-use super::{Client, Command, Init, MetaReply, Placement, State, Table};
+use super::{Client, Command, Init, MetaReply, Placement, Refusal, State, Table};
+use metrolith_config::LimitValues;
 use metrolith_model::cold::CollectTree;
 use metrolith_model::error::Error;
 use metrolith_model::{Epoch, TenantId};
@@ -58,6 +60,12 @@ pub enum Amendment {
         tenant: TenantId,
         split: Arc<Split>,
     },
+    /// Like [`Command::SetLimits`], unless the limits have another [version](super::tenant_limits::version_of).
+    SetLimitsIf {
+        tenant: TenantId,
+        values: LimitValues,
+        version: u64,
+    },
 }
 
 /// The entry that starts an epoch, in the oldest format that can hold its widths.
@@ -81,6 +89,9 @@ impl Amendment {
             }
             Self::Split { epoch, tenant, split } => {
                 w.number(VERSION).number(34).number(epoch.0).text(tenant.as_str()).split(split)
+            }
+            Self::SetLimitsIf { tenant, values, version } => {
+                w.number(VERSION).number(35).text(tenant.as_str()).limits(values).number(*version)
             }
             Self::ForgetTable(tenant) => w.number(VERSION).number(28).text(tenant.as_str()),
             Self::SetRestrictions(encoded) => w.number(VERSION).number(31).bytes(encoded),
@@ -115,6 +126,7 @@ impl Amendment {
             32 => Self::SetFounders(r.number32()?),
             33 => Self::SetTenantDrillEnd(r.tenant()?, r.signed()?),
             34 => Self::Split { epoch: Epoch(r.number()?), tenant: r.tenant()?, split: r.split()? },
+            35 => Self::SetLimitsIf { tenant: r.tenant()?, values: r.limits()?, version: r.number()? },
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end().map(|()| amendment)
@@ -125,6 +137,12 @@ impl Amendment {
             Self::InitAtHome(init) => return state.init_at_home(*init).unwrap_or_else(MetaReply::Refused),
             Self::Reshard { epoch, shards, widths } => {
                 return state.reshard_with_widths(epoch, shards, widths).unwrap_or_else(MetaReply::Refused);
+            }
+            Self::SetLimitsIf { tenant, values, version } => {
+                return match state.may_set_limits(&tenant, &values, version) {
+                    true => state.set_limits(tenant, values),
+                    false => MetaReply::Refused(Refusal::Conflict("the limits have another version".into())),
+                };
             }
             Self::Split { epoch, tenant, split } => state.add_split(epoch, tenant, split),
             Self::SetRestrictions(encoded) => state.restrictions = encoded,

@@ -73,6 +73,9 @@ pub const SCRAPES_BY_ZONE: u32 = 15;
 /// A shard drops a flushed window in steps, each for a range of its series.
 pub const FLUSH_STEPS: u32 = 15;
 
+/// A change of a rule group or of a tenant's limits may name the version that it replaces.
+pub const VERSIONED_CHANGES: u32 = 15;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.

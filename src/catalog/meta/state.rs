@@ -392,7 +392,7 @@ impl State {
         MetaReply::Done
     }
 
-    fn set_limits(&mut self, tenant: TenantId, values: LimitValues) -> MetaReply {
+    pub(super) fn set_limits(&mut self, tenant: TenantId, values: LimitValues) -> MetaReply {
         let limits = Arc::make_mut(&mut self.limits);
         match values.is_empty() {
             true => limits.remove(&tenant),

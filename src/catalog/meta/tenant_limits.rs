@@ -6,7 +6,12 @@
 
 use std::sync::Arc;
 
-use super::{Client, Command, MetaReply, State, Views};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::amendment::Amendment;
+use super::codec::FieldWriter;
+use super::protocol::VERSIONED_CHANGES;
+use super::{Client, Command, MetaReply, Refusal, State, Views};
 use metrolith_config::{LimitValues, LiveConfig};
 use metrolith_model::TenantId;
 use metrolith_model::error::{Error, HasKind, Kind};
@@ -14,18 +19,45 @@ use metrolith_model::error::{Error, HasKind, Kind};
 /// Bounds the size of meta's snapshot.
 const MAX_TENANTS: usize = 100_000;
 
-/// Replaces the tenant's limits from the API. On success they are in effect on this node; other nodes follow as they
-/// apply meta's log.
-pub async fn set(meta: &Client, config: &LiveConfig, tenant: TenantId, values: LimitValues) -> Result<(), Error> {
-    check(&meta.views.current(), &tenant, &values)?;
-    if let MetaReply::Refused(refusal) = meta.propose(Command::SetLimits(tenant, values)).await? {
-        return Err(Error::new(refusal.kind(), format!("set the limits: {refusal}")));
+/// The version of a tenant's limits from the API; 0 if it has none. Entries name it, so it must never change.
+pub fn version_of(values: &LimitValues) -> u64 {
+    if values.is_empty() { 0 } else { xxh3_64(&FieldWriter::default().limits(values).0) }
+}
+
+impl State {
+    /// Whether the tenant's limits have this version, or are the wanted ones already.
+    pub(super) fn may_set_limits(&self, tenant: &TenantId, wanted: &LimitValues, version: u64) -> bool {
+        let stored = self.limits.get(tenant).cloned().unwrap_or_default();
+        *stored == *wanted || version_of(&stored) == version
     }
-    let lags =
-        |e| Error::new(Kind::Unavailable, format!("the limits are stored, but this node lacks them so far: {e}"));
+}
+
+/// Replaces the tenant's limits from the API. Returns `false` instead if they have another version than `seen`.
+/// Afterwards the newest limits are in effect on this node; other nodes follow as they apply meta's log.
+pub async fn set(
+    meta: &Client,
+    config: &LiveConfig,
+    (tenant, values): (TenantId, LimitValues),
+    seen: Option<u64>,
+) -> Result<bool, Error> {
+    let state = meta.views.current();
+    check(&state, &tenant, &values)?;
+    let entry = match seen {
+        Some(version) if state.protocol_level() >= VERSIONED_CHANGES => {
+            Amendment::SetLimitsIf { tenant, values, version }.encode()
+        }
+        Some(version) if !state.may_set_limits(&tenant, &values, version) => return Ok(false),
+        _ => Command::SetLimits(tenant, values).encode(),
+    };
+    let is_set = match meta.propose_encoded(entry).await? {
+        MetaReply::Refused(Refusal::Conflict(_)) => false,
+        MetaReply::Refused(refusal) => return Err(Error::new(refusal.kind(), format!("set the limits: {refusal}"))),
+        _ => true,
+    };
+    let lags = |e| Error::new(Kind::Unavailable, format!("this node lacks the newest limits so far: {e}"));
     meta.barrier().await.map_err(lags)?;
     publish(&meta.views, config);
-    Ok(())
+    Ok(is_set)
 }
 
 fn check(state: &State, tenant: &TenantId, values: &LimitValues) -> Result<(), Error> {

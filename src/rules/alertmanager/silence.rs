@@ -181,7 +181,7 @@ pub struct PostedSilence {
     /// The silence to update.
     pub id: Option<SilenceId>,
     /// The version of that silence which the client has seen.
-    pub if_updated_at: Option<i64>,
+    pub if_version: Option<i64>,
     /// Requests with the same key create at most one silence.
     pub idempotency_key: Option<String>,
     pub matchers: Vec<SilenceMatcher>,

@@ -26,7 +26,7 @@ fn with(silence: &Value, field: &str, value: impl Into<Value>) -> Value {
 }
 
 fn version_of(silence: &Value) -> String {
-    format!("if_updated_at={}", silence["updatedAt"].as_str().unwrap())
+    format!("if_version={}", silence["updatedAt"].as_str().unwrap())
 }
 
 fn assert_conflict(reply: &Reply, reason: &str) {
@@ -59,7 +59,7 @@ async fn a_change_is_safe_to_repeat_and_does_not_undo_another() {
     assert_conflict(&post(&node, &version_of(&second), &second).await, "expired or replaced");
     assert_conflict(&expire(&second).await, "expired or replaced");
 
-    assert_eq!(post(&node, "if_updated_at=yesterday", &third).await.status, 400);
+    assert_eq!(post(&node, "if_version=yesterday", &third).await.status, 400);
     assert_eq!(expire(&third).await.status, 200);
     let counts = &wait_for(&node, "silences", |_| true).await["counts"];
     assert_eq!(*counts, json!({"active": 0, "pending": 0, "expired": 2}));

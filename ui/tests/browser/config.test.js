@@ -67,6 +67,18 @@ pageTest('a limit is changed, refused and reset, and the others stay', async (pa
   assert.deepEqual(await apiLimits(), { request_rate: '70' });
 }, { allow: [/status of 400/] });
 
+pageTest('a limit that a colleague has changed while its dialog was open stays', async (page) => {
+  await page.goto('config?view=tenants&tenant=contested');
+  await page.getByRole('button', { name: 'Change request_rate' }).click();
+  await page.getByRole('dialog').getByLabel('request_rate').fill('5');
+  await node.fetch('/api/v1/admin/tenants/contested/limits',
+    { method: 'PUT', headers: { 'Content-Type': 'application/json' }, body: '{"request_rate": 70}' });
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.getByRole('dialog').getByRole('alert').getByText('in the meantime').waitFor();
+  assert.deepEqual((await node.get('admin/tenants/contested/limits')).apiLimits, { request_rate: '70' });
+  await node.fetch('/api/v1/admin/tenants/contested/limits', { method: 'DELETE' });
+}, { allow: [/status of 409/] });
+
 pageTest('a tenant without data is opened by its name', async (page) => {
   await page.goto('config?view=tenants&search=newcomer');
   await page.getByRole('link', { name: 'Open the limits of newcomer' }).click();

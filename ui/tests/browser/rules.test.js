@@ -132,7 +132,7 @@ pageTest('a slow save stays in its tenant, and reports a refusal after the form 
     await page.getByRole('button', { name: 'Tenant: slow' }).click();
     await page.getByRole('link', { name: 'anonymous' }).click();
     await page.getByRole('button', { name: 'Tenant: anonymous' }).waitFor();
-    await Promise.all([page.waitForResponse('**/rules/mail'), held[0].continue()]);
+    await Promise.all([page.waitForResponse('**/rules/mail?*'), held[0].continue()]);
   };
   await saveAndLeave('a: b');
   assert.equal((await storedGroup('mail/queues', 'slow')).rules.at(-1).alert, 'Added');
@@ -284,15 +284,44 @@ pageTest('a rule is saved once although answers are lost', async (page) => {
   await page.getByLabel('Name', { exact: true }).fill('Once');
   for (const hold of ['60s', '90s']) {
     await page.getByLabel('For', { exact: true }).fill(hold);
-    await loseAnswer(page, /rules\/db$/);
-    await Promise.all([page.waitForEvent('requestfailed', (request) => request.url().endsWith('/db')), save.click()]);
+    await loseAnswer(page, /rules\/db\?/);
+    await Promise.all([page.waitForEvent('requestfailed', (request) => request.url().includes('/db?')), save.click()]);
     await page.getByText('The node does not answer').waitFor();
   }
   await page.reload();
+  await page.getByLabel('For', { exact: true }).fill('2m');
   await save.click();
   await page.getByRole('table', { name: 'Rules' }).waitFor();
-  assert.deepEqual((await storedGroup('db/db', 'lost')).rules, [{ alert: 'Once', expr: 'up', for: '1m30s' }]);
+  assert.deepEqual((await storedGroup('db/db', 'lost')).rules, [{ alert: 'Once', expr: 'up', for: '2m' }]);
 }, { allow: [/status of 404.*db/, /ERR_FAILED/] });
+
+pageTest('another rule that is typed over an old draft does not replace the rule of that draft', async (page) => {
+  const [name, save] = [page.getByLabel('Name', { exact: true }), page.getByRole('button', { name: 'Save' })];
+  await page.goto('rules?t=reused&new=1&file=db&group=db&q=up');
+  await name.fill('First');
+  await loseAnswer(page, /rules\/db\?/);
+  await save.click();
+  await page.getByText('The node does not answer').waitFor();
+  await page.reload();
+  await name.fill('Second');
+  await save.click();
+  await page.getByRole('table', { name: 'Rules' }).waitFor();
+  const { rules } = await storedGroup('db/db', 'reused');
+  assert.deepEqual(rules, [{ alert: 'First', expr: 'up' }, { alert: 'Second', expr: 'up' }]);
+}, { allow: [/status of 404.*db/, /ERR_FAILED/] });
+
+pageTest('a rule that a colleague saves between the read and the write of its group stays', async (page) => {
+  const theirs = { alert: 'Theirs', expr: 'none' };
+  await page.goto('rules?t=race&new=1&file=db&group=db&q=up');
+  await page.getByLabel('Name', { exact: true }).fill('Mine');
+  await page.route(/rules\/db(\?|$)/, async (route) => {
+    await node.setRules('db', { name: 'db', rules: [theirs] }, 'race');
+    await route.continue();
+  }, { times: 1 });
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.getByRole('table', { name: 'Rules' }).waitFor();
+  assert.deepEqual((await storedGroup('db/db', 'race')).rules, [theirs, { alert: 'Mine', expr: 'up' }]);
+}, { allow: [/status of 40[49].*db/] });
 
 pageTest('a new rule and an edit each keep their draft', async (page) => {
   const name = page.getByLabel('Name', { exact: true });

@@ -89,7 +89,7 @@ impl Service {
             None => u128::from(random_u64()) << 64 | u128::from(random_u64()),
         };
         let new_id = uuid::Builder::from_random_bytes(bits.to_le_bytes()).into_uuid();
-        let (old_id, seen, now) = (posted.id, posted.if_updated_at, self.now_ms());
+        let (old_id, seen, now) = (posted.id, posted.if_version, self.now_ms());
         let new = match posted.matchers.iter().any(|matcher| matcher.is_regex) {
             true => compute("validating a silence", move || posted.into_silence(new_id, now)).await?,
             false => posted.into_silence(new_id, now),

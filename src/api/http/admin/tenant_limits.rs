@@ -16,6 +16,7 @@ use crate::http::app::App;
 use crate::http::audit;
 use crate::http::params::Params;
 use crate::http::reply::{ApiError, ErrorDetails, ErrorType, success};
+use crate::http::version::{self, IF_VERSION};
 use metrolith_catalog::meta::tenant_limits;
 use metrolith_config::LimitValues;
 use metrolith_config::api_limits::{FILE_ONLY_LIMITS, validate};
@@ -37,17 +38,17 @@ pub(super) async fn set(
     uri: Uri,
     body: Bytes,
 ) -> Result<Response, ApiError> {
-    replace(&app, tenant_of(&tenant, &uri)?, parse_limits(&body)?).await
+    replace(&app, tenant_of(&tenant, &uri)?, parse_limits(&body)?, &uri).await
 }
 
 /// `DELETE /api/v1/admin/tenants/{tenant}/limits`.
 pub(super) async fn clear(State(app): State<App>, Path(tenant): Path<String>, uri: Uri) -> Result<Response, ApiError> {
-    replace(&app, tenant_of(&tenant, &uri)?, LimitValues::new()).await
+    replace(&app, tenant_of(&tenant, &uri)?, LimitValues::new(), &uri).await
 }
 
-/// Parses the tenant. Parameters are errors: a DELETE that names one limit must not remove all of them.
+/// Parses the tenant. Other parameters are errors: a DELETE that names one limit must not remove all of them.
 fn tenant_of(name: &str, uri: &Uri) -> Result<TenantId, ApiError> {
-    Params::of_url(uri).check_known(&[])?;
+    Params::of_url(uri).check_known(&[IF_VERSION])?;
     TenantId::new(name).map_err(|reason| ApiError::parameter("tenant", reason))
 }
 
@@ -74,12 +75,15 @@ fn parse_limits(body: &[u8]) -> Result<LimitValues, ApiError> {
     fields.into_iter().map(parse).collect_tree()
 }
 
-async fn replace(app: &App, tenant: TenantId, values: LimitValues) -> Result<Response, ApiError> {
+async fn replace(app: &App, tenant: TenantId, values: LimitValues, uri: &Uri) -> Result<Response, ApiError> {
+    let seen = version::seen(&Params::of_url(uri))?;
     audit::note_tenant(&tenant);
     values.iter().for_each(|(name, value)| audit::note(name, value));
-    let set = tenant_limits::set(&app.cluster, &app.config, tenant.clone(), values.clone());
-    set.await.map_err(|e| ApiError::of(&e))?;
-    Ok(success(&describe(app, &tenant)))
+    let set = tenant_limits::set(&app.cluster, &app.config, (tenant.clone(), values), seen);
+    match set.await.map_err(|e| ApiError::of(&e))? {
+        true => Ok(success(&describe(app, &tenant))),
+        false => Err(version::conflict("a limit of this tenant")),
+    }
 }
 
 /// The limits in effect on this node, and their origins.
@@ -100,6 +104,7 @@ pub(in crate::http) fn describe(app: &App, tenant: &TenantId) -> Value {
         "overridden": overridden(&values),
         "origins": origins,
         "apiLimits": *layers.api,
+        "version": tenant_limits::version_of(&layers.api).to_string(),
         "configuredLimits": configured,
         "fileOnlyLimits": FILE_ONLY_LIMITS.map(|(name, _)| name),
     })

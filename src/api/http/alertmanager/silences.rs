@@ -25,13 +25,11 @@ use crate::http::params::Params;
 use crate::http::reply::ApiError;
 use crate::http::request::user_name;
 use crate::http::team::silences::{is_within, missing_matchers};
+use crate::http::version::IF_VERSION;
 use metrolith_model::Selectors;
 use metrolith_model::error::Kind;
 use metrolith_model::labels::Quoted;
 use metrolith_rules::alertmanager::silence::{PostedSilence, Silence, SilenceId, SilenceState};
-
-/// The parameter that makes a change depend on the version of a silence. Upstream has none.
-const IF_UPDATED_AT: &str = "if_updated_at";
 
 /// `GET silences`.
 pub(super) async fn list(context: Context, params: Params) -> Result<Response, Failure> {
@@ -64,7 +62,7 @@ pub(super) async fn set(context: Context, request: Parts, body: Body) -> Result<
     let (body, _) = context.json_body(&request.headers, body, SMALL_BODY_BYTES).await?;
     let params = Params::of_url(&request.uri);
     let mut silence = PostedSilence {
-        if_updated_at: params.time(IF_UPDATED_AT)?,
+        if_version: params.time(IF_VERSION)?,
         idempotency_key: params.get("idempotency_key").map(str::to_owned),
         ..decode::silence(&body)?
     };
@@ -127,7 +125,7 @@ pub(super) async fn expire(context: Context, Path(id): Path<String>, uri: Uri) -
     if context.team.is_restricted() && find(&context, id).await?.is_none() {
         return Ok(StatusCode::NOT_FOUND);
     }
-    let seen = Params::of_url(&uri).time(IF_UPDATED_AT)?;
+    let seen = Params::of_url(&uri).time(IF_VERSION)?;
     match context.dispatcher.service.expire_silence(&context.tenant, id, seen).await {
         Ok(Ok(_)) => Ok(StatusCode::OK),
         Ok(Err(conflict)) => Err(conflict.into()),

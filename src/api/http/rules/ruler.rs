@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
 
+use axum::Json;
 use axum::extract::{Extension, Path, RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
@@ -22,10 +23,12 @@ use crate::http::access::WebConfig;
 use crate::http::app::App;
 use crate::http::audit;
 use crate::http::params::Params;
-use crate::http::reply::{ApiError, ErrorType, read_error, success};
+use crate::http::reply::{ApiError, ErrorType, read_error};
 use crate::http::tenant::Tenant;
+use crate::http::version::{self, IF_VERSION};
 use crate::operator::RULE_NAMESPACE_PREFIX;
 use metrolith_alerting::replicated::command::DeleteGroups;
+use metrolith_alerting::replicated::state::CommandRejection;
 use metrolith_alerting::ruler::group_task::RulerContext;
 use metrolith_alerting::ruler::posted::{check_group_count, define, set_group};
 use metrolith_alerting::ruler::rule_files::{RuleFiles, ignores_rule_files};
@@ -74,23 +77,24 @@ pub(super) async fn wait_for_replica(State(app): State<App>, request: Request, n
 /// Grafana's requests, and no others, have this parameter.
 const GRAFANA_PARAMETER: &str = "subtype";
 
-/// The wanted groups of a tenant by namespace.
-async fn groups(
-    app: &App,
-    tenant: &TenantId,
-    is_wanted: impl Fn(&GroupKey) -> bool,
-) -> Result<BTreeMap<String, Vec<GroupSpec>>, ApiError> {
+/// Groups by namespace, each with its version.
+type Groups = BTreeMap<String, Vec<(GroupSpec, u64)>>;
+
+/// The wanted groups of a tenant.
+async fn groups(app: &App, tenant: &TenantId, is_wanted: impl Fn(&GroupKey) -> bool) -> Result<Groups, ApiError> {
     let client = &app.rules.context.client;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
     let state = client.state.read();
-    let mut groups: BTreeMap<String, Vec<GroupSpec>> = BTreeMap::new();
+    let mut groups = Groups::new();
     for (key, group) in state.groups.iter().filter(|(key, _)| key.tenant == *tenant && is_wanted(key)) {
         // A posted group may have the namespace and name of a file's. Clients must read the one that they would change.
         let is_file = key.origin == GroupOrigin::File;
         if is_file && state.groups.contains_key(&GroupKey { origin: GroupOrigin::Api, ..key.clone() }) {
             continue;
         }
-        groups.entry(key.namespace.clone()).or_default().push(group.definition.group.clone());
+        // A change would create a posted group beside that of the file.
+        let version = if is_file { 0 } else { group.version };
+        groups.entry(key.namespace.clone()).or_default().push((group.definition.group.clone(), version));
     }
     Ok(groups)
 }
@@ -100,9 +104,9 @@ fn is_listed(app: &App, params: &Params, key: &GroupKey) -> bool {
     params.get(GRAFANA_PARAMETER).is_some() || (key.origin == GroupOrigin::Api && !is_of_object(app, &key.namespace))
 }
 
-fn groups_response(groups: &BTreeMap<String, Vec<GroupSpec>>) -> Response {
+fn groups_response(groups: &Groups) -> Response {
     let serialized =
-        groups.iter().map(|(namespace, groups)| (namespace, groups.iter().map(SerializedGroup::from).collect()));
+        groups.iter().map(|(namespace, groups)| (namespace, groups.iter().map(|(it, _)| it.into()).collect()));
     yaml(&serialized.collect_tree::<BTreeMap<&String, Vec<SerializedGroup<'_>>>>())
 }
 
@@ -123,7 +127,7 @@ pub(super) async fn namespace(
     Ok(if groups.is_empty() { not_found("no rule groups found") } else { groups_response(&groups) })
 }
 
-/// One group of any origin: as YAML, or with `format=json` in the envelope of the read API.
+/// One group of any origin: as YAML, or with `format=json` in the envelope of the read API, beside its version.
 pub(super) async fn group(
     State(app): State<App>,
     Tenant(tenant): Tenant,
@@ -133,11 +137,26 @@ pub(super) async fn group(
     let is_json = params.choices("format", &[("yaml", false), ("json", true)])?.contains(&true);
     let groups = groups(&app, &tenant, |key| key.namespace == namespace && key.name == name).await?;
     let group = groups.values().flatten().next();
-    Ok(match group.map(SerializedGroup::from) {
+    Ok(match group.map(|(group, version)| (SerializedGroup::from(group), version.to_string())) {
         None => not_found("group does not exist"),
-        Some(group) if is_json => success(&group),
-        Some(group) => yaml(&group),
+        Some((data, version)) if is_json => Json(VersionedGroup { status: "success", data, version }).into_response(),
+        Some((group, _)) => yaml(&group),
     })
+}
+
+/// The version stands beside the group, so that a client can post that as it is.
+#[derive(Serialize)]
+struct VersionedGroup<'a> {
+    status: &'static str,
+    data: SerializedGroup<'a>,
+    version: String,
+}
+
+/// Accepts a change that was rejected for its version, if the group is as `wanted` already.
+async fn check_repeated(app: &App, key: &GroupKey, wanted: Option<&GroupSpec>) -> Result<(), ApiError> {
+    let stored = groups(app, &key.tenant, |other| other == key).await?;
+    let is_repeated = stored.values().flatten().next().map(|(group, _)| group) == wanted;
+    is_repeated.then_some(()).ok_or_else(|| version::conflict("this rule group"))
 }
 
 fn accepted(warnings: &[String]) -> Response {
@@ -185,8 +204,12 @@ pub(super) async fn set(
     if posted.is_empty() {
         return Err(invalid("the manifest has no rules"));
     }
-    let query: BTreeMap<_, _> =
-        url::form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes()).collect_tree();
+    let query = query.unwrap_or_default();
+    let seen = version::seen(&Params::of_query(query.as_bytes()))?;
+    if seen.is_some() && posted.len() > 1 {
+        return Err(ApiError::parameter(IF_VERSION, "it names the version of one group, but the body has several"));
+    }
+    let query: BTreeMap<_, _> = url::form_urlencoded::parse(query.as_bytes()).collect_tree();
     let old_namespace = query.get("replaces_namespace").map_or(namespace.as_str(), |name| &**name);
     check_namespace(&app, &namespace).and(check_namespace(&app, old_namespace))?;
     let replaced = query.get("replaces").map(|name| key(old_namespace, name)).filter(|old| !posted.contains_key(old));
@@ -199,7 +222,10 @@ pub(super) async fn set(
     check_group_limit(&app, &tenant, &posted, replaced.as_ref())?;
     for (key, definition) in posted {
         audit::note("group", &key.name);
-        in_time(&app, set_group(&app.rules.context.client, key, definition)).await?.map_err(invalid)?;
+        match in_time(&app, set_group(&app.rules.context.client, &key, definition.clone(), seen)).await? {
+            Err(CommandRejection::Stale) => check_repeated(&app, &key, Some(&definition.group)).await?,
+            reply => reply.map_err(invalid)?,
+        }
     }
     if let Some(GroupKey { tenant, namespace, name, .. }) = replaced {
         audit::note("replaces", format_args!("{namespace}/{name}"));
@@ -267,15 +293,27 @@ async fn remove(
 ) -> Result<Response, ApiError> {
     let namespace = command.namespace.as_deref().unwrap_or_default();
     check_namespace(app, namespace)?;
-    match in_time(app, app.rules.context.client.propose(&command)).await?.map_err(invalid)? {
-        0 => {
+    let seen = version::seen(params)?;
+    if seen.is_some() && command.name.is_none() {
+        return Err(ApiError::parameter(IF_VERSION, "a namespace has no version: delete its groups one by one"));
+    }
+    let key = GroupKey {
+        tenant: command.tenant.clone(),
+        origin: GroupOrigin::Api,
+        namespace: namespace.to_owned(),
+        name: command.name.clone().unwrap_or_default(),
+    };
+    match in_time(app, app.rules.context.client.propose_if((&key, seen), &command)).await? {
+        Err(CommandRejection::Stale) => check_repeated(app, &key, None).await.map(|()| accepted(&[])),
+        Err(rejection) => Err(invalid(rejection)),
+        Ok(0) => {
             // The command removes only posted groups.
             if params.get(GRAFANA_PARAMETER).is_some() {
                 check_not_of_file(app, &command.tenant, namespace, command.name.as_deref())?;
             }
             Ok(not_found(not_found_message))
         }
-        _ => Ok(accepted(&[])),
+        Ok(_) => Ok(accepted(&[])),
     }
 }
 
