@@ -55,6 +55,7 @@ async fn of_changes_to_one_version_one_wins_and_a_repeated_one_succeeds() {
     };
     check_subject(&node, (("POST", NAMESPACE), ("DELETE", GROUP)), group, read, 202).await;
     assert_eq!(send(&node, ("DELETE", NAMESPACE), "0", &Value::Null).await, 400);
+    assert_eq!(send(&node, ("POST", NAMESPACE), "0&replaces=g&replaces_namespace=other", &group(1)).await, 400);
 
     let limits = |number: u64| json!({"max_global_series_per_user": number});
     let read = async || {

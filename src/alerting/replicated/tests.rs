@@ -13,6 +13,7 @@ use super::command::{
 };
 use super::definition::{Definition, GroupDefaults, GroupKey, GroupOrigin};
 use super::elections::ObserveReplica;
+use super::if_version::IfVersion;
 use super::log::{AlertEvent, Delivery};
 use super::machine::{AlertingStateHandle, Machine};
 use super::owners::Owners;
@@ -194,6 +195,21 @@ fn a_renamed_group_inherits_its_alerts() {
     fixture.run(&AdoptGroup(other)).unwrap();
     assert_eq!(fixture.handle.group(&api_key("new")).unwrap().rules, evaluated.rules, "existing rules keep state");
     assert_eq!(golden_list("alerting_adopted_1.bin", &[&entry]), [entry]);
+}
+
+#[test]
+fn a_change_of_another_version_is_stale_and_its_entry_keeps_its_bytes() {
+    let mut fixture = Fixture::new(RULES);
+    let definition = (*fixture.handle.group(&key("f", "g")).unwrap().definition).clone();
+    let key = &GroupKey { origin: GroupOrigin::Api, ..key("team", "g") };
+    let set = SetGroup { key: key.clone(), definition };
+    let delete = DeleteGroups { tenant: key.tenant.clone(), namespace: Some("team".into()), name: Some("g".into()) };
+    let create = IfVersion { key, version: 0, command: &set };
+    assert_eq!([fixture.run(&create), fixture.run(&create)], [Ok(()), Err(CommandRejection::Stale)]);
+    let version = fixture.handle.group(key).unwrap().version;
+    let [stale, current] = [version + 1, version].map(|version| IfVersion { key, version, command: &delete });
+    assert_eq!([fixture.run(&stale), fixture.run(&current)], [Err(CommandRejection::Stale), Ok(1)]);
+    golden_list("alerting_if_version_1.bin", &[create.encode(), current.encode()]);
 }
 
 fn released_state(name: &str) -> super::state::State {

@@ -40,6 +40,11 @@ pub async fn set(
     (tenant, values): (TenantId, LimitValues),
     seen: Option<u64>,
 ) -> Result<bool, Error> {
+    let lags = |e| Error::new(Kind::Unavailable, format!("this node lacks the newest limits so far: {e}"));
+    if seen.is_some() {
+        // Below the level of versioned changes, this node compares the versions.
+        meta.barrier().await.map_err(lags)?;
+    }
     let state = meta.views.current();
     check(&state, &tenant, &values)?;
     let entry = match seen {
@@ -54,7 +59,6 @@ pub async fn set(
         MetaReply::Refused(refusal) => return Err(Error::new(refusal.kind(), format!("set the limits: {refusal}"))),
         _ => true,
     };
-    let lags = |e| Error::new(Kind::Unavailable, format!("this node lacks the newest limits so far: {e}"));
     meta.barrier().await.map_err(lags)?;
     publish(&meta.views, config);
     Ok(is_set)
@@ -83,7 +87,23 @@ pub async fn follow(mut views: Views, config: LiveConfig) {
 
 #[cfg(test)]
 mod tests {
+    use metrolith_fixtures::golden::golden;
+
     use super::*;
+
+    #[test]
+    fn a_stored_entry_still_names_the_version_of_its_limits() {
+        let limits = |rate: &str| LimitValues::from([("request_rate".to_owned(), rate.to_owned())]);
+        let (tenant, version) = (TenantId::anonymous(), version_of(&limits("1")));
+        let amendment = Amendment::SetLimitsIf { tenant: tenant.clone(), values: limits("2"), version };
+        let entry = golden("meta_limits_if_version_1.bin", &amendment.encode()).into();
+        for (before, after) in [("1", "2"), ("2", "2"), ("3", "3")] {
+            let mut state = State::default();
+            state.set_limits(tenant.clone(), limits(before));
+            let reply = Amendment::decode(&entry).unwrap().apply(&mut state);
+            assert_eq!((&*state.limits[&tenant], reply == MetaReply::Done), (&limits(after), after == "2"));
+        }
+    }
 
     #[test]
     fn only_a_further_tenant_is_rejected_at_the_maximum() {

@@ -210,6 +210,10 @@ pub(super) async fn set(
         return Err(ApiError::parameter(IF_VERSION, "it names the version of one group, but the body has several"));
     }
     let query: BTreeMap<_, _> = url::form_urlencoded::parse(query.as_bytes()).collect_tree();
+    if seen.is_some() && query.contains_key("replaces") {
+        let problem = "`replaces` changes two groups: post the new one, and then delete the old one with its version";
+        return Err(ApiError::parameter(IF_VERSION, problem));
+    }
     let old_namespace = query.get("replaces_namespace").map_or(namespace.as_str(), |name| &**name);
     check_namespace(&app, &namespace).and(check_namespace(&app, old_namespace))?;
     let replaced = query.get("replaces").map(|name| key(old_namespace, name)).filter(|old| !posted.contains_key(old));
