@@ -281,7 +281,7 @@ impl Querier {
         }
         let open = |block: Arc<Block>| async move {
             let (reader, mut charge) = (self.blocks.open_lazily(&block).await?, ChargeGuard::new(budget));
-            let mut shares = Vec::new();
+            let mut shares = Arc::default();
             if reader.has_series(&request.matchers, range, &|_| true).await.map_err(storage_error)? {
                 charge.charge((reader.series_count() * size_of::<SeriesUsage>()) as u64)?;
                 shares = reader.usage().await.map_err(storage_error)?;

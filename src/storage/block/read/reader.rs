@@ -178,7 +178,7 @@ impl BlockReader {
     }
 
     /// Returns the usage of every series, in block order.
-    pub async fn usage(&self) -> Result<Vec<SeriesUsage>> {
+    pub async fn usage(&self) -> Result<Arc<Vec<SeriesUsage>>> {
         self.block.usage().await
     }
 

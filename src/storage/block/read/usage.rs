@@ -6,6 +6,7 @@ use parquet::file::metadata::ParquetMetaData;
 
 use super::index::SeriesGroup;
 use super::open::OpenBlock;
+use super::pieces::Piece;
 use super::rows_file::RowsFile;
 use super::timeline_view::read_timelines;
 use crate::block::Result;
@@ -26,6 +27,12 @@ impl SeriesUsage {
     /// The bytes per series that lie outside the value pages of a block: labels, timelines and footers.
     pub fn shared_bytes(all: &[Self], block_bytes: u64) -> f64 {
         (block_bytes as f64 - all.iter().map(|series| series.value_bytes).sum::<f64>()) / all.len().max(1) as f64
+    }
+}
+
+impl Piece for Vec<SeriesUsage> {
+    fn heap_bytes(&self) -> usize {
+        size_of_val(self.as_slice())
     }
 }
 
@@ -66,7 +73,13 @@ impl OpenBlock {
 
     /// Returns the usage of every series, in block order.
     #[metrolith_macros::boxed]
-    pub async fn usage(&self) -> Result<Vec<SeriesUsage>> {
+    pub async fn usage(&self) -> Result<Arc<Vec<SeriesUsage>>> {
+        let Some(RowsFile { file, .. }) = self.samples.as_deref().or(self.histograms.as_deref()) else {
+            return Ok(Arc::new(vec![SeriesUsage::default(); self.series_count()]));
+        };
+        if let Some(usage) = file.cache().get(file.key(0)) {
+            return Ok(usage);
+        }
         let mut usage = vec![SeriesUsage::default(); self.series_count()];
         if let Some(samples) = &self.samples {
             self.add_usage(samples, &[("value_i", true), ("value_f", false)], &mut usage).await?;
@@ -74,7 +87,7 @@ impl OpenBlock {
         if let Some(histograms) = &self.histograms {
             self.add_usage(histograms, &[("histogram", false)], &mut usage).await?;
         }
-        Ok(usage)
+        Ok(file.cache().insert(file.key(0), usage))
     }
 
     /// `columns` lists the file's value columns as `(name, has_decimals)`. Only `value_i` holds decimals, which are
