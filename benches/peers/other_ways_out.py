@@ -80,7 +80,7 @@ def export_pages(form: dict[str, object], connection: http.client.HTTPConnection
     while True:
         answer = send(connection, "/api/v1/export/series", urllib.parse.urlencode(form).encode(), headers)
         received += len(answer)
-        after = json.loads(unpacked(answer))["data"]["next"]
+        after = json.loads(answer.partition(b"\n")[0])["next"]
         if after is None:
             return received
         form = form | {"after": json.dumps(after)}

@@ -184,7 +184,7 @@ fn series_page(
             _ => e,
         }
     })?;
-    Ok(serde_json::from_slice::<Reply<_>>(&reply).context("reading a page of series")?.data)
+    Ok(SeriesPage::from_body(reply)?)
 }
 
 fn form(matchers: &[Matcher], range: TimeRange, more: Option<(&str, String)>) -> String {

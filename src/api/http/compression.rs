@@ -34,6 +34,9 @@ const ZSTD_LEVEL: i32 = 1;
 /// Setting up a compressor costs more than compressing a small answer, so this many are kept. Each takes 1 to 2 MiB.
 const MAX_IDLE: usize = 4;
 
+/// The content type of an export's page, which is compressed already.
+pub(super) const SERIES_PAGE: &str = "application/vnd.metrolith.series-page";
+
 static IDLE: Mutex<Vec<Compressor>> = Mutex::new(Vec::new());
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,10 +80,12 @@ pub(super) async fn compress(request: Request, next: Next) -> Response {
     let coding = Coding::preferred(request.headers());
     let (mut parts, body) = next.run(request).await.into_parts();
     let claim = parts.extensions.remove::<Claim>();
+    let has_type = |kind: &str| parts.headers.get(header::CONTENT_TYPE).is_some_and(|other| other == kind);
     // Events must not wait for a full turn.
-    let has_events = parts.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream");
+    let has_events = has_type("text/event-stream");
+    let is_compressed = has_type(SERIES_PAGE) || parts.headers.contains_key(header::CONTENT_ENCODING);
     let is_short = body.size_hint().upper().is_some_and(|bytes| bytes < MIN_BYTES);
-    if has_events || is_short || parts.headers.contains_key(header::CONTENT_ENCODING) {
+    if has_events || is_short || is_compressed {
         return Response::from_parts(parts, body);
     }
     parts.headers.append(header::VARY, HeaderValue::from_static("accept-encoding"));
@@ -282,6 +287,7 @@ mod tests {
             ("snappy", "text/plain", 2000, None),
             ("gzip", "text/plain", 1000, None),
             ("gzip", "text/event-stream", 2000, None),
+            ("gzip", SERIES_PAGE, 2000, None),
         ] {
             let response = fetch(vec![b'7'; len].into(), kind, accepted).await;
             let coding = response.headers().get(header::CONTENT_ENCODING).map(|name| name.to_str().unwrap());

@@ -576,14 +576,16 @@ paths:
     post:
       tags: [status]
       operationId: export_series
-      summary: 'A page of whole `series`, in an encoding that `metrolith export` reads. The last page has no `next`. The parameters may also come as a form'
+      summary: 'A page of whole series, for `metrolith export`. The parameters may also come as a form'
       parameters:
       - *p_tenant
       - {name: 'match[]', in: query, required: true, description: One selector, schema: {type: string}}
       - {$ref: '#/components/parameters/start'}
       - {$ref: '#/components/parameters/end'}
       - {name: after, in: query, description: The `next` of the previous page as JSON, schema: {type: string}}
-      responses: *object_replies
+      responses:
+        '200': {description: 'A line of JSON, whose `next` is null on the last page, and then the encoded series', content: {application/vnd.metrolith.series-page: {schema: *bytes}}}
+        default: {$ref: '#/components/responses/Error'}
   /api/v1/export/rollups:
     get:
       tags: [status]

@@ -95,6 +95,9 @@ pub(super) fn encode(timestamps: &[i64], values: &[f64], out: &mut Vec<u8>) {
 
 /// Appends all integers but the first.
 fn push_column(integers: &[i64], out: &mut Vec<u8>) {
+    if let Some(step) = constant_step(integers) {
+        return push_grid(&[], step, out);
+    }
     let mut deltas = vec![0; integers.len() - 1];
     let (step, irregular) = vectorised(
         #[inline(always)]
@@ -106,9 +109,6 @@ fn push_column(integers: &[i64], out: &mut Vec<u8>) {
             (step, deltas.iter().map(|delta| usize::from(*delta != step)).sum::<usize>())
         },
     );
-    if irregular == 0 {
-        return push_grid(&[], step, out);
-    }
     let start = out.len();
     out.push(0);
     deltas.chunks(GROUP_LEN).for_each(|group| push_group(group, out));
@@ -119,6 +119,18 @@ fn push_column(integers: &[i64], out: &mut Vec<u8>) {
         let longer = if out.len() - end <= end - start { start..end } else { end..out.len() };
         out.drain(longer);
     }
+}
+
+/// The difference between neighbours, if all have the same.
+fn constant_step(integers: &[i64]) -> Option<i64> {
+    let (step, last) = (integers[1].wrapping_sub(integers[0]), integers.len() - 1);
+    let ends_on_grid = integers[last].wrapping_sub(integers[0]) == step.wrapping_mul(last as i64);
+    let is_constant = ends_on_grid
+        && vectorised(
+            #[inline(always)]
+            || integers.iter().zip(&integers[1..]).fold(true, |all, (a, b)| all & (b.wrapping_sub(*a) == step)),
+        );
+    is_constant.then_some(step)
 }
 
 /// Boyer and Moore's majority vote among some of the deltas. Without a majority, a grid is long whatever its step.

@@ -112,7 +112,19 @@ impl ChunkCursor {
     pub fn has_runs(&self) -> bool {
         self.floats().is_empty()
             && self.chunks().all(|chunk| chunk.kind() != ChunkKind::Float)
-            && self.chunks().is_sorted_by(|later, earlier| later.first_t() > earlier.last_t())
+            && self.has_no_overlaps()
+    }
+
+    /// Whether the unread samples are exactly those of [`ChunkCursor::chunks`], and all are floats.
+    pub fn is_whole_float_chunks(&self) -> bool {
+        let Unread::Chunks(_, range) = &self.0 else { return false };
+        let is_whole = |chunk: &Chunk| range.contains(chunk.first_t()) && range.contains(chunk.last_t());
+        self.chunks().all(|chunk| chunk.kind() == ChunkKind::Float && is_whole(chunk)) && self.has_no_overlaps()
+    }
+
+    #[inline]
+    fn has_no_overlaps(&self) -> bool {
+        self.chunks().is_sorted_by(|later, earlier| later.first_t() > earlier.last_t())
     }
 
     /// Like [`ChunkCursor::read_into`], for a cursor that [has runs](ChunkCursor::has_runs).

@@ -21,8 +21,8 @@ pub fn split(samples: &Columns, chunk_ms: i64) -> Option<Vec<Chunk>> {
         return None;
     }
     while let Some(first) = samples.timestamps.get(from) {
-        let period = first.div_euclid(chunk_ms);
-        let end = from + samples.timestamps[from..].partition_point(|t| t.div_euclid(chunk_ms) == period);
+        let last_ms = first.saturating_add(chunk_ms - 1 - first.rem_euclid(chunk_ms));
+        let end = from + samples.timestamps[from..].partition_point(|t| *t <= last_ms);
         histograms = &histograms[histograms.partition_point(|(at, _)| (*at as usize) < from)..];
         let chunk = match histograms.first().map_or(end, |(at, _)| end.min(*at as usize)) {
             floats_end if floats_end > from => first_floats(samples, from..floats_end)?,

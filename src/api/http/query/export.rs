@@ -5,14 +5,16 @@
 use std::collections::BTreeMap;
 
 use axum::extract::State;
-use axum::response::Response;
-use bytes::Bytes;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 
 use super::blocked;
 use crate::http::app::App;
+use crate::http::body::response_of;
+use crate::http::compression::SERIES_PAGE;
 use crate::http::params::Params;
-use crate::http::reply::{ApiError, ErrorType, enveloped, success};
+use crate::http::reply::{ApiError, ErrorType, success};
 use crate::http::restriction::AsReader;
 use crate::http::tenant::Tenant;
 use metrolith_model::error::{Error, Kind};
@@ -72,10 +74,7 @@ pub(super) async fn series(
             .boxed()
     });
     let found = found.await.map_err(|e| ApiError::of(&e))?;
-    // Looking for HTML in megabytes of Base64 would take a tenth of the export.
-    let page = serde_json::to_vec(&found.value);
-    let page = page.map_err(|e| ApiError::new(ErrorType::Internal, format!("encode a page: {e}")))?;
-    Ok(enveloped(Bytes::from(page), &[], &[], found.active))
+    Ok(([(header::CONTENT_TYPE, SERIES_PAGE)], response_of(found.value.into_body(), found.active)).into_response())
 }
 
 /// `GET /api/v1/export/rollups`.

@@ -1,20 +1,24 @@
 //! Sends whole series to a client, a page at a time. A page loses nothing that a table holds.
 //!
-//! *Invariants:* a page begins after the labels with which the last one ended, so it needs no state on the node, and
-//! flushes and compactions between pages change nothing.
+//! ```text
+//! page  {"length": bytes of the series, "next": labels or null} | line feed | series in Snappy's frame format
+//! ```
+//!
+//! *Invariants:* a damaged or incomplete page is refused. A page begins after the labels with which the last one ended,
+//! so it needs no state on the node, and flushes and compactions between pages change nothing.
 //!
 //! *Not here:* merging heads and blocks (`scan`), the bytes of a series (`codec`), HTTP (`api::http::query::export`).
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Export;
-use super::codec::{put_series, read_series};
+use super::codec::{put_stored, read_series};
 use super::scan::{Encoded, Part, SeriesScan, WholeSeries, in_block_order};
+use crate::chunked::Concatenation;
 use crate::jobs::budget::{QueryBudget, cancellable};
 use crate::querier::Querier;
 use crate::remote::wire::HeadQuery;
@@ -27,15 +31,19 @@ use metrolith_storage::head::{HeadPartKind, HeadReader, HeadSeries};
 
 /// A page ends once its series take this much when they are decoded, which takes about a second.
 const DECODED_BYTES: usize = 512 << 20;
-/// Or once they take this much encoded. With its compressed copies, the page takes up to three times as much.
+/// Or once they take this much encoded. With its buffer's spare room and its compressed copy, the page takes up to
+/// three times as much.
 const ENCODED_BYTES: usize = 24 << 20;
 /// Or with this many.
 const PAGE_SERIES: usize = if cfg!(test) { 3 } else { 1 << 16 };
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SeriesPage {
-    /// Encoded by `codec`, then in Snappy's frame format, which has checksums, then in Base64.
-    series: String,
+    /// The frames have checksums, but no end.
+    length: usize,
+    /// Encoded by `codec`, and compressed.
+    #[serde(skip)]
+    series: Bytes,
     /// The labels after which the next page begins; `None` on the last.
     pub next: Option<BTreeMap<String, String>>,
 }
@@ -103,15 +111,14 @@ impl SeriesPage {
     async fn write(mut scan: SeriesScan, last: Option<Labels>, budget: &QueryBudget) -> Result<Self, Error> {
         let (mut encoded, mut decoded_bytes, mut count) = (Vec::new(), 0, 0);
         let mut next = last.clone();
-        while let Some(series) = scan.next().await? {
+        while let Some(series) = scan.next_stored().await? {
             let labels = series.labels.clone();
             if last.as_ref().is_some_and(|last| order::compare(&labels, last).is_gt()) {
                 break;
             }
             budget.check()?;
-            decoded_bytes += series.bytes();
             count += 1;
-            put_series(&mut encoded, series)?;
+            decoded_bytes += put_stored(&mut encoded, series)?;
             if decoded_bytes >= DECODED_BYTES || encoded.len() >= ENCODED_BYTES || count == PAGE_SERIES {
                 next = Some(labels);
                 break;
@@ -125,17 +132,26 @@ impl SeriesPage {
     fn new(encoded: &[u8], next: Option<Labels>) -> Result<Self, Error> {
         let compressed = compress(encoded).map_err(|e| Error::new(Kind::Internal, format!("compress a page: {e}")))?;
         let pairs = |labels: Labels| labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        Ok(Self { series: BASE64_STANDARD.encode(compressed), next: next.map(pairs) })
+        Ok(Self { length: encoded.len(), series: compressed.into(), next: next.map(pairs) })
+    }
+
+    /// The page as a node sends it.
+    pub fn into_body(self) -> Concatenation {
+        Concatenation::default().then(format!("{}\n", serde_json::json!(self))).then(self.series)
+    }
+
+    pub fn from_body(mut body: Bytes) -> Result<Self, Error> {
+        let line = body.split_to(body.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+        Ok(Self { series: body, ..serde_json::from_slice(&line).map_err(|e| damaged(&e))? })
     }
 
     /// Calls `each` with the series of a page that a node has sent.
     pub fn for_each<E: From<Error>>(&self, mut each: impl FnMut(WholeSeries) -> Result<(), E>) -> Result<(), E> {
-        let damaged = |reason: &dyn std::fmt::Display| {
-            Error::new(Kind::Corrupt, format!("the node's page of series cannot be read: {reason}"))
-        };
-        let compressed = BASE64_STANDARD.decode(&self.series).map_err(|e| damaged(&e))?;
         let mut encoded = Vec::new();
-        snap::read::FrameDecoder::new(compressed.as_slice()).read_to_end(&mut encoded).map_err(|e| damaged(&e))?;
+        snap::read::FrameDecoder::new(&*self.series).read_to_end(&mut encoded).map_err(|e| damaged(&e))?;
+        if encoded.len() != self.length {
+            return Err(damaged(&format_args!("it has {} of {} bytes", encoded.len(), self.length)).into());
+        }
         let mut reader = ByteReader::new(&encoded);
         while !reader.is_empty() {
             each(read_series(&mut reader).map_err(|e| damaged(&e))?)?;
@@ -144,7 +160,11 @@ impl SeriesPage {
     }
 }
 
-/// Neighbouring series repeat most of their labels, which the gzip of HTTP would not find in Base64.
+fn damaged(reason: &dyn std::fmt::Display) -> Error {
+    Error::new(Kind::Corrupt, format!("the node's page of series cannot be read: {reason}"))
+}
+
+/// Neighbouring series repeat most of their labels. Chunks are compressed already, so gzip would gain little more.
 fn compress(encoded: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut encoder = snap::write::FrameEncoder::new(Vec::new());
     encoder.write_all(encoded)?;
@@ -154,11 +174,18 @@ fn compress(encoded: &[u8]) -> std::io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::chunked::ChunkedBody;
     use metrolith_model::chunk::ChunkCursor;
+
+    fn body_of(page: SeriesPage) -> Vec<u8> {
+        let mut body = Vec::new();
+        assert!(!page.into_body().fill(&mut body));
+        body
+    }
 
     #[tokio::test]
     async fn pages_have_each_series_once_with_all_its_parts() {
-        let labels = |n: i64| Labels::from_pairs([("pod", n.to_string())]);
+        let labels = |n: i64| Labels::from_pairs([("pod", format!("{n}\n"))]);
         // Series n has n % 3 + 1 parts, as after reshards.
         let times = |n: i64| 0..=n % 3;
         let part = |n: i64, t: i64| {
@@ -171,6 +198,7 @@ mod tests {
             let (parts, last) = first_parts(parts.collect(), after.as_ref());
             let scan = SeriesScan::new(Vec::new(), TimeRange::all()).with_heads(parts);
             let page = SeriesPage::write(scan, last, &QueryBudget::unlimited()).await.unwrap();
+            let page = SeriesPage::from_body(body_of(page).into()).unwrap();
             let add = |series: WholeSeries| {
                 found.push((series.labels, series.samples.timestamps));
                 Ok::<_, Error>(())
@@ -184,12 +212,13 @@ mod tests {
 
     #[test]
     fn an_empty_page_is_read_and_a_damaged_one_is_refused() {
-        let read = |series: String| SeriesPage { series, next: None }.for_each(|_| Ok::<_, Error>(()));
-        read(SeriesPage::new(&[], None).unwrap().series).unwrap();
+        let read = |body: &[u8]| SeriesPage::from_body(body.to_vec().into())?.for_each(|_| Ok::<_, Error>(()));
+        read(&body_of(SeriesPage::new(&[], None).unwrap())).unwrap();
         // A series without labels and samples.
-        let mut compressed = compress(&[0; 4]).unwrap();
-        read(BASE64_STANDARD.encode(&compressed)).unwrap();
-        *compressed.last_mut().unwrap() ^= 1;
-        assert_eq!(read(BASE64_STANDARD.encode(&compressed)).unwrap_err().kind, Kind::Corrupt);
+        let mut body = body_of(SeriesPage::new(&[0; 4], None).unwrap());
+        read(&body).unwrap();
+        (0..body.len()).for_each(|len| assert_eq!(read(&body[..len]).unwrap_err().kind, Kind::Corrupt, "{len}"));
+        *body.last_mut().unwrap() ^= 1;
+        assert_eq!(read(&body).unwrap_err().kind, Kind::Corrupt);
     }
 }

@@ -7,6 +7,8 @@
 
 use std::collections::VecDeque;
 
+use smallvec::SmallVec;
+
 use super::Export;
 use crate::error::storage_error;
 use metrolith_ingest::compact::merge::merge_samples;
@@ -43,6 +45,28 @@ pub(super) struct Part {
     pub rank: (u64, u64),
     pub samples: Option<Encoded>,
     pub exemplars: Vec<Exemplar>,
+}
+
+/// A series before its samples are decoded and merged.
+pub(super) struct StoredSeries {
+    pub labels: Labels,
+    /// With their ranks.
+    pub samples: SmallVec<((u64, u64), Encoded), 1>,
+    /// In time order.
+    pub exemplars: Vec<Exemplar>,
+}
+
+impl StoredSeries {
+    /// `None` if it has neither samples nor exemplars.
+    pub(super) fn decode(self) -> Result<Option<WholeSeries>, Error> {
+        let mut samples = Vec::with_capacity(self.samples.len());
+        for (rank, encoded) in self.samples {
+            samples.extend(Some((rank, encoded.decode()?)).filter(|(_, columns)| !columns.is_empty()));
+        }
+        let (labels, exemplars) = (self.labels, self.exemplars);
+        let has_any = !samples.is_empty() || !exemplars.is_empty();
+        Ok(has_any.then(|| WholeSeries { labels, samples: merge_samples(samples), exemplars }))
+    }
 }
 
 pub(super) enum Encoded {
@@ -106,24 +130,29 @@ impl SeriesScan {
 
     /// The next series that has samples or exemplars.
     pub async fn next(&mut self) -> Result<Option<WholeSeries>, Error> {
-        loop {
-            if self.fetched.is_empty() {
-                self.fetch().await.map_err(storage_error)?;
-            }
-            let Some(labels) = self.fetched.front().map(|part| part.labels.clone()) else { return Ok(None) };
-            let (mut samples, mut exemplars) = (Vec::new(), Vec::new());
-            while let Some(part) = self.fetched.pop_front_if(|part| part.labels == labels) {
-                samples.extend(part.samples.map(Encoded::decode).transpose()?.map(|columns| (part.rank, columns)));
-                exemplars.extend(part.exemplars);
-            }
-            samples.retain(|(_, columns)| !columns.is_empty());
-            // A head keeps exemplars after their flush.
-            exemplars.cold_sort_by(|a, b| (a.t, &a.labels).cmp(&(b.t, &b.labels)).then(a.value.total_cmp(&b.value)));
-            exemplars.dedup_by(|a, b| a.t == b.t && a.value.to_bits() == b.value.to_bits() && a.labels == b.labels);
-            if !samples.is_empty() || !exemplars.is_empty() {
-                return Ok(Some(WholeSeries { labels, samples: merge_samples(samples), exemplars }));
+        while let Some(stored) = self.next_stored().await? {
+            if let Some(series) = stored.decode()? {
+                return Ok(Some(series));
             }
         }
+        Ok(None)
+    }
+
+    /// The next series that may have samples or exemplars.
+    pub(super) async fn next_stored(&mut self) -> Result<Option<StoredSeries>, Error> {
+        if self.fetched.is_empty() {
+            self.fetch().await.map_err(storage_error)?;
+        }
+        let Some(labels) = self.fetched.front().map(|part| part.labels.clone()) else { return Ok(None) };
+        let (mut samples, mut exemplars) = (SmallVec::new(), Vec::new());
+        while let Some(part) = self.fetched.pop_front_if(|part| part.labels == labels) {
+            samples.extend(part.samples.map(|samples| (part.rank, samples)));
+            exemplars.extend(part.exemplars);
+        }
+        // A head keeps exemplars after their flush.
+        exemplars.cold_sort_by(|a, b| (a.t, &a.labels).cmp(&(b.t, &b.labels)).then(a.value.total_cmp(&b.value)));
+        exemplars.dedup_by(|a, b| a.t == b.t && a.value.to_bits() == b.value.to_bits() && a.labels == b.labels);
+        Ok(Some(StoredSeries { labels, samples, exemplars }))
     }
 
     /// Fetches the next series, as far as the batches of all blocks reach.
