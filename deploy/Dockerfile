@@ -1,5 +1,5 @@
 # A single binary on an image without a shell. Build from the repository root:
-#   docker build -f deploy/Dockerfile -t metrolith:0.3.0 .
+#   docker build -f deploy/Dockerfile -t metrolith:0.4.0 .
 # Releases also pin both images by digest: --build-arg BUILD=rust:…@sha256:… --build-arg BASE=…@sha256:…
 ARG BUILD=docker.io/library/rust:1.100.1-bookworm
 # Provides glibc from the same Debian release, libgcc and public CA certificates, but no executables.

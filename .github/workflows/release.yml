@@ -1,4 +1,4 @@
-# A tag such as v0.3.0 runs all checks, then publishes the archives, the Debian packages, the Helm chart, their checksums and the image.
+# A tag such as v0.4.0 runs all checks, then publishes the archives, the Debian packages, the Helm chart, their checksums and the image.
 name: release
 on:
   push:

@@ -2,7 +2,7 @@
 name: metrolith
 
 x-metrolith: &metrolith
-  image: metrolith:0.3.0
+  image: metrolith:0.4.0
   build:
     context: ../..
     dockerfile: deploy/Dockerfile

@@ -16,4 +16,4 @@ configMapGenerator:
 images:
   - name: metrolith
     newName: registry.example.org/metrolith
-    newTag: 0.3.0
+    newTag: 0.4.0

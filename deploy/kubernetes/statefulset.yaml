@@ -46,7 +46,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: metrolith}
       containers:
         - name: metrolith
-          image: metrolith:0.3.0
+          image: metrolith:0.4.0
           args:
             - serve
             - --config=/etc/metrolith/metrolith.yaml
