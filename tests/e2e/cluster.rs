@@ -204,6 +204,12 @@ async fn a_large_aggregation_over_history_is_divided_among_all_nodes() {
     let flags = [("shards", "6"), ("replication", "1"), ("query-samples-per-node", "2000")];
     let cluster = Cluster::start(dir.path(), 3, &flags).await;
     let (mut ledger, base, apis) = (Ledger::default(), now_ms() - 40 * 60 * 1000, cluster.apis());
+    // The flush then often meets a replica that has moved away, and is not stopped yet.
+    until("the replicas to have moved", Duration::from_secs(120), || async {
+        let (_, text) = apis[0].get("/api/v1/cluster?members=all").await.ok()?;
+        (serde_json::from_str::<serde_json::Value>(&text).ok()?["data"]["settled"] == true).then_some(())
+    })
+    .await;
     for round in 0..6 {
         if round == 5 {
             futures::future::join_all(apis.iter().map(Api::flush)).await;

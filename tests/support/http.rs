@@ -131,9 +131,8 @@ impl Api {
         let mut retries = 0..10;
         let (status, text) = loop {
             let (status, text) = self.post("/api/v1/admin/flush", &[], Vec::new()).await.unwrap();
-            // A new cluster still balances its leaders and replicas. Any other failure fails the test.
-            let signs = ["is led by node", "has no leader now", "group is stopped"];
-            let has_moved = status == 503 && signs.iter().any(|sign| text.contains(sign));
+            // A new cluster still balances its leaders. Any other failure fails the test.
+            let has_moved = status == 503 && (text.contains("is led by node") || text.contains("has no leader now"));
             if !has_moved || retries.next().is_none() {
                 break (status, text);
             }

@@ -54,7 +54,7 @@ use metrolith_env::{Clock, LongLock, crash, rng, work};
 use metrolith_model::cold::CollectTree;
 use metrolith_model::time::WINDOW_MS;
 use metrolith_model::{BlockName, TenantId};
-use metrolith_raft::GroupId;
+use metrolith_raft::{GroupId, RaftError};
 use metrolith_storage::head::{Head, TenantWindow, WindowState};
 
 /// Minimum time between two closes caused by memory pressure.
@@ -252,7 +252,10 @@ impl Flusher {
         // A new leader may not have applied the last acknowledged writes yet. None follows a seal.
         let barriers = join_all(led.iter().map(|shard| shard.group.read_index())).await;
         for (shard, barrier) in led.into_iter().zip(barriers) {
-            if shard.group.is_leader() {
+            // A replica that has just been moved away considers itself the leader until it is stopped.
+            let is_removed =
+                !shard.group.has_member(shard.group.replica()) || matches!(barrier, Err(RaftError::NoSuchGroup { .. }));
+            if shard.group.is_leader() && !is_removed {
                 if !shard.state.lock_read().ledger.sealed {
                     barrier?;
                 }
