@@ -239,9 +239,10 @@ async fn a_node_survives_more_connections_than_its_file_limit_allows() {
     // One connection stays open for writes, like a remote write client's.
     let row = |t: i64| vec![(vec![("__name__", "up".to_owned())], vec![(t, 1.0)])];
     let t = now_ms() - 60_000;
-    assert_eq!(send(&node.api, encode(&row(t))).await.unwrap().0, 204);
     let mut connections = Vec::new();
     for _ in 0..700 {
+        // A crowded server closes idle connections.
+        assert_eq!(send(&node.api, encode(&row(t))).await.unwrap().0, 204);
         connections.push(tokio::net::TcpStream::connect(&address).await.unwrap());
     }
     // Excess connections get a 503 at once. A single one may get the place of an earlier client that has just left.

@@ -52,6 +52,7 @@ use super::access::{WebConfig, authenticate};
 use super::prefix::with_prefix;
 use super::request::{ClientAddress, ExtractedQuery};
 use activity::ConnectionActivity;
+use metrolith_env::descriptors;
 use metrolith_env::machine::Machine;
 use request_body::RequestBody;
 use stream::{CutQueries, HttpStream};
@@ -94,9 +95,12 @@ pub async fn serve_with_prefix(
     prefixes: Vec<String>,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let descriptors = metrolith_env::descriptors::limit();
-    let max_open = usize::try_from(max_connections(descriptors)).unwrap_or(usize::MAX);
-    let server = Server::new(routes, web, &prefixes, max_open);
+    let max_open = usize::try_from(max_connections(descriptors::limit())).unwrap_or(usize::MAX);
+    accept_connections(listener, Server::new(routes, web, &prefixes, max_open), stop).await;
+    Ok(())
+}
+
+async fn accept_connections(listener: TcpListener, server: Arc<Server>, stop: impl Future<Output = ()>) {
     let (shutdown_sender, shutdown) = watch::channel(false);
     let connections = TaskTracker::new();
     let mut warnings = ThrottledWarning::every(LOG_INTERVAL);
@@ -108,8 +112,9 @@ pub async fn serve_with_prefix(
         };
         match accepted {
             Ok((socket, _)) if server.open.load(Ordering::Relaxed) >= server.max_open => {
-                warnings.log(|| format!("refused a connection: {max_open} are open, file limit is {descriptors}"));
-                refuse(socket).await;
+                let (open, files) = (server.max_open, descriptors::limit());
+                warnings.log(|| format!("refused a connection: {open} are open, file limit is {files}"));
+                refuse(socket);
             }
             Ok((socket, client)) => server.spawn(&connections, socket, ClientAddress(client.ip()), shutdown.clone()),
             // The client has already disconnected.
@@ -125,7 +130,6 @@ pub async fn serve_with_prefix(
     let _ = shutdown_sender.send(true);
     connections.close();
     connections.wait().await;
-    Ok(())
 }
 
 /// Like [`serve`], on a simulated machine, which passes requests without connections.
@@ -180,9 +184,10 @@ async fn tls_handshake(tls: TlsAcceptor, mut socket: TcpStream) -> io::Result<Tl
     tls.accept(socket).await
 }
 
-async fn refuse(mut socket: TcpStream) {
+fn refuse(socket: TcpStream) {
     // Best effort: the response fits in a new socket's send buffer, and the client may already be gone.
-    let _ = socket.write_all(TOO_MANY_CONNECTIONS).now_or_never();
+    // Tokio would put the write off once this task has used up its turn, as it does in a burst.
+    let _ = socket.into_std().and_then(|mut socket| io::Write::write_all(&mut socket, TOO_MANY_CONNECTIONS));
 }
 
 /// One type for both kinds of connection, because hyper compiles its server once per type.
@@ -212,11 +217,12 @@ impl Server {
         client: ClientAddress,
         shutdown: watch::Receiver<bool>,
     ) {
-        tasks.spawn(Arc::clone(self).connection(socket, client, shutdown));
+        // A busy node accepts many connections before their tasks start, so they count from here.
+        let open = ConnectionGuard::acquire(self);
+        tasks.spawn(async move { open.0.connection(socket, client, shutdown).await });
     }
 
-    async fn connection(self: Arc<Self>, socket: TcpStream, client: ClientAddress, shutdown: watch::Receiver<bool>) {
-        let _open = ConnectionGuard::acquire(&self.open);
+    async fn connection(&self, socket: TcpStream, client: ClientAddress, shutdown: watch::Receiver<bool>) {
         // Responses are written in full, so Nagle's algorithm would only delay them.
         let _ = socket.set_nodelay(true);
         let Some(tls) = self.web.tls() else {
@@ -274,18 +280,18 @@ impl Server {
 }
 
 /// Counts a connection as open until dropped.
-struct ConnectionGuard<'a>(&'a AtomicUsize);
+struct ConnectionGuard(Arc<Server>);
 
-impl<'a> ConnectionGuard<'a> {
-    fn acquire(open: &'a AtomicUsize) -> Self {
-        open.fetch_add(1, Ordering::Relaxed);
-        Self(open)
+impl ConnectionGuard {
+    fn acquire(server: &Arc<Server>) -> Self {
+        server.open.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(server))
     }
 }
 
-impl Drop for ConnectionGuard<'_> {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.0.open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -359,5 +365,32 @@ impl HttpBody for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn each_connection_of_a_burst_beyond_the_limit_gets_a_503() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let (listener, mut clients) = (socket.listen(1024).unwrap(), Vec::new());
+        // All wait before the server's first turn, and are more than Tokio lets a task handle in one.
+        for _ in 0..200 {
+            clients.push(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        }
+        let server = Server::new(Router::new(), WebConfig::default(), &[], 2);
+        tokio::spawn(accept_connections(listener, Arc::clone(&server), std::future::pending()));
+        for client in clients[2..].iter_mut().rev() {
+            let mut response = Vec::new();
+            client.read_to_end(&mut response).await.unwrap();
+            assert_eq!(response, TOO_MANY_CONNECTIONS);
+            assert_eq!(server.open.load(Ordering::Relaxed), 2);
+        }
     }
 }
