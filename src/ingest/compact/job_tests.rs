@@ -31,6 +31,12 @@ fn in_quarters(mut add: AddFile, first: u64, last: u64) -> AddFile {
     add
 }
 
+fn flush_of_quarter(quarter: u64, window_start: i64, sequence: u64) -> AddFile {
+    let mut add = in_quarters(flushed_file(window_start, sequence, 0), quarter, quarter);
+    add.tags.shard = Some(ShardId(quarter as u32));
+    add
+}
+
 /// The first and last quarter, the number of blocks and the cut of each job.
 fn planned(adds: &[AddFile], max_series: u64, shards: u32) -> Vec<(u64, u64, usize, Option<u64>)> {
     let jobs = part_jobs(
@@ -45,11 +51,18 @@ fn planned(adds: &[AddFile], max_series: u64, shards: u32) -> Vec<(u64, u64, usi
 
 #[test]
 fn a_large_period_is_halved_down_to_single_shards() {
-    let flush = |n: u64| in_quarters(flushed_file((n / 4) as i64 * WINDOW_MS, n, 0), n % 4, n % 4);
-    let flushes: Vec<_> = (0..12).map(flush).collect();
+    let flushes = Vec::from_iter((0..12).map(|n| flush_of_quarter(n % 4, (n / 4) as i64 * WINDOW_MS, n)));
     assert_eq!(planned(&flushes, 400, 4), [(0, 3, 12, None)]);
     assert_eq!(planned(&flushes, 399, 4), [(0, 1, 6, None), (2, 3, 6, None)]);
     assert_eq!(planned(&flushes, 1, 4), [0, 1, 2, 3].map(|n| (n, n, 3, None)));
+}
+
+#[test]
+fn a_window_that_was_flushed_twice_counts_its_series_once() {
+    let mut blocks = Vec::from_iter((0..8).map(|n| flush_of_quarter(n % 4, 0, n)));
+    assert_eq!(planned(&blocks, 400, 4), [(0, 3, 8, None)]);
+    blocks.iter_mut().for_each(|block| block.tags.shard = None);
+    assert_eq!(planned(&blocks, 400, 4), [(0, 1, 4, None), (2, 3, 4, None)], "imports may have other series each");
 }
 
 #[test]
@@ -122,8 +135,8 @@ fn the_name_of_a_lease_is_pinned() {
 #[test]
 fn a_window_is_merged_once_each_shard_of_a_part_has_flushed_it() {
     let flush = |shard: u64, sequence, samples| {
-        let mut add = in_quarters(flushed_file(0, sequence, 0), shard, shard);
-        (add.tags.shard, add.tags.samples) = (Some(ShardId(shard as u32)), samples);
+        let mut add = flush_of_quarter(shard, 0, sequence);
+        add.tags.samples = samples;
         add
     };
     let all = [0, 1, 2, 3].map(|shard| flush(shard, 1, 60_000));

@@ -70,13 +70,23 @@ impl Division {
     }
 }
 
-/// Estimates the series of a period by its fullest window, since most series recur in every window.
+/// Estimates the series of a period by its fullest window, since most series recur in every window. They also recur in
+/// every flush of a window, so only a shard's largest counts.
 fn active_series(blocks: &[Arc<Block>]) -> u64 {
-    let mut windows: BTreeMap<(bool, i64), u64> = BTreeMap::new();
+    let mut flushes: BTreeMap<_, u64> = BTreeMap::new();
     for block in blocks {
-        *windows.entry((block.is_rollup(), block.tags.window_start)).or_default() += block.series_count();
+        let window = (block.is_rollup(), block.tags.window_start);
+        let shard = block.tags.epoch.zip(block.tags.shard);
+        // Other blocks, such as those of imports, may all have different series.
+        let flush = shard.map(|_| block.tags.sequence);
+        *flushes.entry((window, shard, flush)).or_default() += block.series_count();
     }
-    windows.into_values().max().unwrap_or(0)
+    let flushes = Vec::from_iter(flushes);
+    let of_window = |flushes: &[((_, _, _), u64)]| -> u64 {
+        let shards = flushes.chunk_by(|(a, _), (b, _)| a.1 == b.1);
+        shards.filter_map(|flushes| flushes.iter().map(|(_, series)| series).max()).sum()
+    };
+    flushes.chunk_by(|(a, _), (b, _)| a.0 == b.0).map(of_window).max().unwrap_or(0)
 }
 
 fn stats_of(block: &Block) -> Option<Value> {
