@@ -56,6 +56,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
+mod export;
 mod shares;
 
 use crate::random::data::{self, RandomData};

@@ -6,6 +6,7 @@
 //! *Not here:* the format of rollups (`transfer::rollups`), the command (`cli::export`).
 
 mod codec;
+mod metrics;
 pub mod page;
 pub mod places;
 pub mod scan;

@@ -84,7 +84,7 @@ pub(crate) fn encode_request(group: GroupId, query: HeadQuery<'_>, max_bytes: u6
         kind: kind.into(),
         name: match query.reduction {
             None => name.to_owned(),
-            Some(Reduction::PairCounts) => "pairs:".to_owned(),
+            Some(Reduction::PairCounts(label)) => format!("pairs:{}", label.unwrap_or_default()),
             Some(Reduction::Outlines(label)) => format!("outlines:{label}"),
             Some(Reduction::First(limit)) => format!("first:{limit}"),
         },
@@ -120,7 +120,8 @@ impl DecodedHeadQuery {
 
     pub(crate) fn reduction(&self) -> Option<Reduction<'_>> {
         match (self.kind, self.name.split_once(':')?) {
-            (WirePartKind::Counts, ("pairs", "")) => Some(Reduction::PairCounts),
+            (WirePartKind::Counts, ("pairs", "")) => Some(Reduction::PairCounts(None)),
+            (WirePartKind::Counts, ("pairs", label)) => Some(Reduction::PairCounts(Some(label))),
             (WirePartKind::Samples, ("outlines", label)) => Some(Reduction::Outlines(label)),
             (WirePartKind::Labels, ("first", limit)) => limit.parse().ok().map(Reduction::First),
             _ => None,

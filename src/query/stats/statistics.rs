@@ -84,7 +84,7 @@ impl LabelCounts {
         let (matchers, mut charge_guard) = (cancellable(matchers, budget), ChargeGuard::new(budget));
         let admit = |bytes| charge_guard.charge(bytes as u64);
         let pairs = match seen {
-            None => head.label_pairs(&matchers, admit)?,
+            None => head.label_pairs(None, &matchers, admit)?,
             Some(seen) => {
                 let pairs = head.unseen_label_pairs(&matchers, seen, admit)?;
                 budget.charge(pairs.series * SERIES_HASH_BYTES)?;
@@ -151,7 +151,7 @@ impl Querier {
         // The barrier waits until the local replicas have applied all acknowledged writes, and returns their shards.
         let (local, mut by_tenant) = (self.barrier().await.sequential(), LabelValueCounts::default());
         let (mut counts, mut seen) = (LabelCounts::default(), self.spans_epochs(&local).then(HashSet::new));
-        let reduction = seen.is_none().then_some(Reduction::PairCounts);
+        let reduction = seen.is_none().then_some(Reduction::PairCounts(None));
         for branch @ Branch { tenant, matchers, .. } in &Branch::all_of(tenant, matchers, budget) {
             let (query, before) =
                 (HeadQuery { matchers, reduction, ..HeadQuery::all(tenant, HeadPartKind::Counts) }, counts.series);

@@ -10,10 +10,11 @@ use super::reduced::LabelPairs;
 use metrolith_model::{Matcher, TimeRange};
 
 impl HeadReader<'_> {
-    /// Returns every label pair of the matching series with its series count. `admit` receives the bytes by which the
-    /// result grows, and can abort with an error.
+    /// Returns the pairs of one `label`, or of all, in the matching series, each with its series count. `admit` receives
+    /// the bytes by which the result grows, and can abort with an error.
     pub fn label_pairs<E>(
         &mut self,
+        label: Option<&str>,
         matchers: &[Matcher],
         mut admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<LabelPairs, E> {
@@ -21,7 +22,7 @@ impl HeadReader<'_> {
             return admit(pairs.bytes()).map(|()| pairs.clone());
         }
         let selected = (!matchers.is_empty()).then(|| self.matching(matchers));
-        self.count_pairs(selected, admit)
+        self.count_pairs(label, selected, admit)
     }
 
     /// Like [`HeadReader::label_pairs`], for the series whose hashes are not in `seen`. Adds them to it.
@@ -38,12 +39,13 @@ impl HeadReader<'_> {
             }
             Ok(VALUE_WORK)
         }));
-        self.count_pairs(Some(unseen), admit)
+        self.count_pairs(None, Some(unseen), admit)
     }
 
-    /// `None` selects all series.
+    /// `None` selects all labels, or all series.
     fn count_pairs<E>(
         &mut self,
+        label: Option<&str>,
         selected: Option<RoaringBitmap>,
         mut admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<LabelPairs, E> {
@@ -51,11 +53,13 @@ impl HeadReader<'_> {
         // The scan runs in slices, between which writers can take the lock. It resumes at value number `next` of the
         // last name in `out.names`.
         let (_, mut pairs) = self.scan_index(<(usize, LabelPairs)>::default, |tenant, (next, out)| {
-            if let [name] = tenant.index.names_from(out.names.len().wrapping_sub(1), 1) {
+            let name_at =
+                |at| tenant.index.names_from(at, 1).first().filter(|name| label.is_none_or(|l| *l == *name.text));
+            if let Some(name) = name_at(out.names.len().wrapping_sub(1)) {
                 tenant.index.prefetch_postings(&name.values.pairs()[*next..]);
             }
             for _ in 0..ITEMS_PER_SLICE {
-                let name = out.names.len().checked_sub(1).map(|at| &tenant.index.names_from(at, 1)[0]);
+                let name = out.names.len().checked_sub(1).and_then(name_at);
                 let Some(pair) = name.and_then(|name| name.values.pairs().get(*next)).map(|id| tenant.index.pair(*id))
                 else {
                     let [name] = tenant.index.names_from(out.names.len(), 1) else { return Ok(false) };

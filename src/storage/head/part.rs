@@ -144,8 +144,8 @@ impl HeadReader<'_> {
         range: TimeRange,
     ) -> Result<(), E> {
         match reduction {
-            Reduction::PairCounts => {
-                let pairs = self.label_pairs(matchers, &mut builder.admit)?;
+            Reduction::PairCounts(label) => {
+                let pairs = self.label_pairs(label, matchers, &mut builder.admit)?;
                 pairs.iter().chain([("", "", pairs.series)]).try_for_each(|pair| {
                     self.pause();
                     builder.item(SectionTag::PairCounts, |out| push_pair_count(out, pair))

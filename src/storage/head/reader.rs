@@ -321,7 +321,7 @@ mod tests {
             names.sort_unstable();
             assert_eq!(names, ["__name__", "v"]);
             let pairs = HeadReader::new(&mut busy_head(flush_pause), &tenant)
-                .label_pairs(&matchers()[0], |_| Ok::<_, ()>(()))
+                .label_pairs(None, &matchers()[0], |_| Ok::<_, ()>(()))
                 .unwrap();
             check(
                 pairs.iter().filter(|(name, ..)| *name == "v").map(|(_, v, _)| v.to_owned()).collect(),

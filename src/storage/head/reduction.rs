@@ -12,8 +12,8 @@ use metrolith_model::{Matcher, TimeRange};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reduction<'a> {
-    /// [`HeadReader::label_pairs`].
-    PairCounts,
+    /// [`HeadReader::label_pairs`] of one label, or of all.
+    PairCounts(Option<&'a str>),
     /// [`HeadReader::outlines`] with this label.
     Outlines(&'a str),
     /// So many of [`HeadReader::series_labels`], in label order.

@@ -7,7 +7,8 @@
 //! *Invariants:* a damaged or incomplete page is refused. A page begins after the labels with which the last one ended,
 //! so it needs no state on the node, and flushes and compactions between pages change nothing.
 //!
-//! *Not here:* merging heads and blocks (`scan`), the bytes of a series (`codec`), HTTP (`api::http::query::export`).
+//! *Not here:* which metrics a page reads from the heads (`metrics`), merging heads and blocks (`scan`), the bytes
+//! of a series (`codec`), HTTP (`api::http::query::export`).
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Export;
 use super::codec::{put_stored, read_series};
+use super::metrics::PageMetrics;
 use super::scan::{Encoded, Part, SeriesScan, WholeSeries, in_block_order};
 use crate::chunked::Concatenation;
 use crate::jobs::budget::{QueryBudget, cancellable};
@@ -74,7 +76,11 @@ impl Querier {
         };
         let samples =
             |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.select_within(matchers, range.into(), admit);
-        let (heads, blocks) = self.read(&local, query(HeadPartKind::Samples), budget, samples).await?;
+        let counts = self.head_metrics(&local, query(HeadPartKind::Counts), budget).await?;
+        let metrics = PageMetrics::of(&counts, after, PAGE_SERIES as u64);
+        let of_page = Vec::from_iter(matchers.iter().chain(&metrics.matcher).cloned());
+        let of_page = HeadQuery { matchers: &of_page, ..query(HeadPartKind::Samples) };
+        let (heads, blocks) = self.read(&local, of_page, budget, samples).await?;
         for head in heads {
             let rank = (head.group.shard().map_or(0, |(epoch, _)| epoch.0), Block::HEAD_SEQUENCE);
             let found = head.found?.into_iter().map(HeadSeries::into_parts);
@@ -86,6 +92,7 @@ impl Querier {
             }));
         }
         let (parts, last) = first_parts(parts, after);
+        let last = metrics.last_series(last);
         budget.charge(3 * ENCODED_BYTES as u64)?;
         let export = Export { blocks, readers: &self.blocks, budget, matchers, range, unflushed: Default::default() };
         SeriesPage::write(export.scan(after).await?.with_heads(parts), last, budget).await
