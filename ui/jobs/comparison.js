@@ -34,6 +34,8 @@ export class Comparison {
   outlines = new Map();
   /** By title, the oldest first. @type {Map<string, Error>} */
   failures = new Map();
+  /** The first step of the queries. */
+  start = Infinity;
 
   /**
    * Reads the graphs that are missing. Those that failed come last and alone, so that one which always times out does
@@ -80,10 +82,14 @@ export class Comparison {
       .reduce((time, { values }) => Math.min(time, values?.[0][0] ?? to), to);
     /** @type {Map<string, Finding>} */
     const findings = new Map();
-    for (const [title, { outline, plan: { grain, unit } }] of this.outlines) {
+    for (const [title, { outline, plan: { grain, unit, ramp = 0 } }] of this.outlines) {
+      // The rates of a job that has just begun all seem to rise.
+      const settled = from > this.start ? from + ramp : from;
       let largest = { score: 0, labels: {} };
       for (const { metric: { graph: _, ...labels }, values = [] } of outline) {
-        const change = changeOf(values.map(([time, value]) => [time, parseValue(value)]), { from, at, to }, grain);
+        /** @type {import('./change.js').Point[]} */
+        const points = values.filter(([time]) => time >= settled).map(([time, value]) => [time, parseValue(value)]);
+        const change = changeOf(points, { from: settled, at, to }, grain);
         if (change.score > largest.score) largest = { ...change, labels: outline.length > 1 ? labels : {} };
       }
       findings.set(title, { ...largest, unit });

@@ -72,17 +72,18 @@ async function loadContents(signal) {
   ]);
   const metrics = await withBucketTypes(results, (more) => call('label/__name__/values',
     { 'match[]': selector('', [...scope, ...more]), ...times, track: 'false' }, { signal }));
-  const plan = (/** @type {number} */ window) =>
-    plansOf(metrics, scope, toDuration(window), targets.length, targetLabels);
+  const plan = (/** @type {number} */ seconds) =>
+    plansOf(metrics, scope, toDuration(seconds), targets.length, targetLabels);
+  const window = Math.max(shortest, roundStep(range.to - range.from, STEPS));
   return {
-    range, scope, targets, at, isNew, isCut: Boolean(trailer.has_more),
+    range, scope, targets, window, at, isNew, isCut: Boolean(trailer.has_more),
     outlines: at === undefined ? [] : plan(Math.max(RATE_SECONDS, shortest)),
-    plans: plan(Math.max(shortest, roundStep(range.to - range.from, STEPS))), warnings: trailer.warnings, lookback,
+    plans: plan(window), warnings: trailer.warnings, lookback,
   };
 }
 
 /** @param {Contents} contents */
-function Heading({ scope, targets, range, lookback }) {
+function Heading({ scope, targets, range, lookback, window }) {
   const link = () =>
     new URL(hrefWith({ ...rangeParams(range), t: effectiveTenant.value, tz: zone.value }), location.href).href;
   const steps = scope.map((matcher, index) => {
@@ -93,6 +94,7 @@ function Heading({ scope, targets, range, lookback }) {
   return h('div', { class: 'bar grid-heading' },
     h('h2', null, h('a', { href: href('jobs') }, 'Jobs'), steps),
     h(Targets, { names: targets, range, lookback }),
+    h('span', { class: 'muted small' }, `Rates over ${toDuration(window)}`),
     h(CopyButton, { kind: 'link', text: link }, 'Copy link'));
 }
 

@@ -25,7 +25,7 @@ import { asMoment } from './plans.js';
  * @typedef {object} Outlier
  * @property {string} target
  * @property {Labels} labels those that it shares with its fellows
- * @property {Matrix['series'][0]} series
+ * @property {Matrix['series'][0]} [series] at the steps of the graph
  * @property {number} value
  * @property {number} median
  * @property {boolean} isOver
@@ -84,27 +84,41 @@ async function loadPlan(wanted, signal) {
   return { ...matrix, query, caption, shared: sharedLabels(matrix.series.map(({ labels }) => labels)) };
 }
 
-/** The one that differs most comes first. @param {Wanted} wanted @param {AbortSignal} signal */
-async function loadOutliers(wanted, signal) {
+/**
+ * The range from the step before the first value on. A young job fills few steps of a long range, and a few values do
+ * not tell an outlier from noise.
+ * @param {Wanted} wanted @param {Drawn} drawn @returns {Wanted}
+ */
+function sinceFirstValue(wanted, { series, grid, truncated }) {
+  const first = Math.min(...series.map(({ present }) => present.findIndex(Boolean)));
+  const range = { ...wanted.range, from: timeAt(first - 1, grid) };
+  return !truncated && first > 0 && roundStep(range.to - range.from, STEPS) < grid.step ? { ...wanted, range } : wanted;
+}
+
+/** The one that differs most comes first. @param {Wanted} wanted @param {Drawn} drawn @param {AbortSignal} signal */
+async function loadOutliers(wanted, drawn, signal) {
   const { plan: { compared }, range, lookback } = wanted;
-  if (!compared) return [];
-  const query = rankingQuery(compared, subquery(wanted), MAX_OUTLIERS + 1);
+  if (!compared || drawn.series.length === 0) return [];
+  const filled = sinceFirstValue(wanted, drawn);
+  const query = rankingQuery(compared, subquery(filled), MAX_OUTLIERS + 1);
   /** @type {{result: import('./jobs.js').Row[]}} */
   const { result } = await call('query', { query, time: range.to, lookback_delta: lookback, track: 'false' },
     { method: 'POST', signal });
   if (result.length === 0) return [];
   const ranked = result.sort((a, b) => descending(parseValue(a.value[1]), parseValue(b.value[1]))
     || (a.metric.instance ?? '').localeCompare(b.metric.instance)).map(({ metric }) => metric);
-  const evidence = await run(evidenceQuery(compared, ranked), wanted, signal);
-  const find = (/** @type {string} */ line) => evidence.series.find(({ labels }) => labels._line === line);
+  const evidence = await run(evidenceQuery(compared, ranked), filled, signal);
+  const lines = filled === wanted ? evidence : await run(evidenceQuery(compared, ranked), wanted, signal);
+  const find = (/** @type {string} */ line, of = evidence) => of.series.find(({ labels }) => labels._line === line);
   return ranked.flatMap(/** @returns {Outlier[]} */ ({ instance: target, job: _, ...all }, index) => {
     const series = find(`value ${index}`);
     const median = find(`median ${index}`);
     if (!target || !series || !median) return [];
     const { step, since } = whenDifferent(series, median);
     const labels = Object.fromEntries(Object.entries(all).filter(([name]) => !compared.targetLabels.includes(name)));
+    const line = find(`value ${index}`, lines);
     return [{
-      target, labels, series: { ...series, labels: { instance: target, ...labels } }, isOver: since === undefined,
+      target, labels, series: line && { ...line, labels: { instance: target, ...labels } }, isOver: since === undefined,
       value: series.values[step], median: median.values[step],
       time: since === 0 ? undefined : timeAt(since ?? step, evidence.grid),
     }];
@@ -118,7 +132,7 @@ function nameOf(labels) {
 
 /** The lines of a graph, with those of the outliers that it lacks. @param {Drawn} drawn @param {Outlier[]} outliers */
 function linesOf({ series, shared = {} }, outliers) {
-  const added = outliers.map((outlier) => outlier.series).filter(({ labels }) =>
+  const added = outliers.flatMap((outlier) => outlier.series ?? []).filter(({ labels }) =>
     !series.some((one) => Object.entries(labels).every(([name, value]) => one.labels[name] === value)));
   const others = series.map((one) => ({ ...one, labels: withoutLabels(one.labels, shared), faint: added.length > 0 }))
     .sort((a, b) => descending(a.mean, b.mean));
@@ -133,7 +147,7 @@ export async function loadLines(wanted, signal) {
   const drawn = better ? await loadPlan({ ...wanted, plan: better }, signal) : first;
   /** @type {Plan} */
   const plan = better ?? (moment ? { ...wanted.plan, unit: 'timestamp' } : wanted.plan);
-  const found = await loadOutliers({ ...wanted, plan }, signal).catch((error) => {
+  const found = await loadOutliers({ ...wanted, plan }, drawn, signal).catch((error) => {
     if (!(error instanceof ApiError)) throw error;
     drawn.warnings.push(`The targets were not compared: ${error.message}`);
     return [];

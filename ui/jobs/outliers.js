@@ -119,7 +119,7 @@ export function furthestQuery(query, steps, count) {
 
 /**
  * The step at which a series differs most from the median. If it still differs half as much, that is the last step,
- * and `since` is the step from which it has done so.
+ * and `since` is the step from which it has differed by a third, so that one missed scrape does not move it.
  * @param {Series} series @param {Series} median @returns {{step: number, since?: number}}
  */
 export function whenDifferent(series, median) {
@@ -128,6 +128,7 @@ export function whenDifferent(series, median) {
     return Number.isNaN(value) ? FAR : Math.abs(value - median.values[step]);
   });
   const peak = Math.max(...distances);
-  const since = distances.findLastIndex((distance) => distance < peak / 2) + 1;
-  return since < distances.length ? { step: distances.length - 1, since } : { step: distances.lastIndexOf(peak) };
+  const last = distances.length - 1;
+  if (distances[last] < peak / 2) return { step: distances.lastIndexOf(peak) };
+  return { step: last, since: distances.findLastIndex((distance) => distance < peak / 3) + 1 };
 }

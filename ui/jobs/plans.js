@@ -31,6 +31,7 @@ import { MIN_TARGETS } from './outliers.js';
  * @property {string} [blank] what NaN means
  * @property {string} [by] the label that breaks it down at first
  * @property {number} [grain] what one event adds to the values, unless a single one matters
+ * @property {number} [ramp] the seconds after a series' first sample in which its rate is too low
  * @property {Plan} [native] replaces it if the samples turn out to be native histograms
  */
 
@@ -165,10 +166,11 @@ function metricPlan(metric, scope, type = typeOf(metric, scope)) {
   }
   if (kind === 'counter') {
     const counted = name.endsWith('_count') ? '' : base;
-    const grain = counted || GRAVE_EVENTS.test(name) ? 0 : 1 / Number(parseDuration(window));
+    const ramp = Number(parseDuration(window));
+    const grain = counted || GRAVE_EVENTS.test(name) ? 0 : 1 / ramp;
     const compared = compareRates(rate(['job', 'instance', ...OUTCOMES]), scope,
       { margin: CHANCE_EVENTS * grain || margin, isSparse: true });
-    return { ...byTarget('Per second', counted === 'bytes' ? 'bytes/s' : '/s', rate), grain, compared };
+    return { ...byTarget('Per second', counted === 'bytes' ? 'bytes/s' : '/s', rate), grain, ramp, compared };
   }
   if (name.endsWith('_info')) return plan('Number of series', '', (by) => aggregate('count', by, series));
   if (type === 'summary') {
@@ -192,7 +194,7 @@ function hostPlans(scope) {
   const rate = (metric, except) => `rate(${select(metric, except)}[${window}])`;
   /** @type {(title: string, caption: string, metric: string, by: string, query: Plan['query']) => Plan[]} */
   const plan = (title, caption, metric, by, query) => (names.has(metric) ? [{
-    title, caption, query, series: select(metric),
+    title, caption, query, series: select(metric), ramp: metric.endsWith('_total') ? parseDuration(window) : 0,
     ...targets <= 1 ? { by } : { each: { caption, query: query(['instance']), count: targets } },
     ...metric.endsWith('_bytes_total')
       ? { unit: 'bytes/s', compared: compareRates(query(['job', 'instance']), scope) }

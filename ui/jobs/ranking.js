@@ -39,6 +39,7 @@ function useComparison(plans, at) {
     const { from } = await allowedRange({ from: moment - SECONDS_BEFORE, to: end }, signal);
     // The steps are counted from the end, so that an alert of the last seconds has one.
     const start = end - Math.floor((end - from) / STEP_SECONDS) * STEP_SECONDS;
+    comparison.start = start;
     await comparison.read(plans, (query) => {
       showProgress(comparison.outlines.size);
       const params = { query, start, end, step: STEP_SECONDS, track: 'false' };
@@ -79,7 +80,8 @@ function Attempt({ plans, at, show, onRestart }) {
   const outcome = before <= 0 ? ['There is nothing from before ', when, ' to compare with. '] : [
     `${formatNumber(clear)} of ${formatCount(done, 'graph')} changed clearly around `, when,
     '. The largest change comes first. ',
-    before < SECONDS_BEFORE / 2 && `The samples begin only ${formatDuration(before)} earlier, so this is uncertain. `,
+    before < SECONDS_BEFORE / 2 && `The samples begin only ${formatDuration(before)} earlier, so this is uncertain. `
+      + 'The first minutes of rates are left out. ',
     after <= SECONDS_AFTER - STEP_SECONDS
       && [`This covers only the first ${formatDuration(after)}. `, action('Compare again', onRestart)],
   ];

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { checkScreen, DESKTOP, HOSTILE, PHONE, suite } from '../support/browser.js';
-import { hosts, legend, scrape, startExporter, tile } from '../support/hosts.js';
+import { AHEAD, hosts, legend, scrape, startExporter, tile } from '../support/hosts.js';
 import { steady } from '../support/incident.js';
 
 /**
@@ -164,6 +164,20 @@ pageTest('a blip that many targets have at some time names none, and nor does a 
   const faults = Object.fromEntries(Array.from({ length: 10 }, (_, index) => [`host-${index}`, blip(index)]));
   await node.write(hosts([level('blocked', 'gauge', 0), level('pause_seconds', 'gauge', 5e-5)], 10, faults), 'blips');
   assert.deepEqual(await remarks(page, 'blips'), {});
+});
+
+pageTest('a long range names the same target of a young job as a short one', async (page) => {
+  /** @type {(index: number) => Fault} */
+  const young = (index) => (_, __, ago) => {
+    if (ago > 20) return undefined;
+    return index === 1 && ago === 12 ? 900 : 6 + 6 * ((index + ago + AHEAD) % 3);
+  };
+  const faults = Object.fromEntries([0, 1, 2].map((index) => [`host-${index}`, young(index)]));
+  await node.write(hosts([level('queue_depth', 'gauge', 0)], 3, faults), 'young');
+  for (const from of ['now-30m', 'now-7d']) {
+    const found = await remarks(page, `young&from=${from}`);
+    assert.match(found.queue_depth, /^host-1 had 900 at [^.]*\. The median was \d+\.$/, from);
+  }
 });
 
 pageTest('a graph whose targets cannot be ranked is drawn, and says so', async (page) => {

@@ -17,7 +17,7 @@ import { eventually, freeAddresses, samples } from './node.js';
  */
 
 /** The samples reach this many minutes ahead, and so outlast the tests. */
-const AHEAD = 9;
+export const AHEAD = 9;
 const MINUTES = 70 + AHEAD;
 
 /** Runs until the tests of the file end. @returns {Promise<string>} its address */

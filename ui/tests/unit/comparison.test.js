@@ -67,3 +67,23 @@ test('a date is compared as its age, so that a restart is a change', async () =>
   const [{ score, unit }] = comparison.score(at, at + 10).findings.values();
   assert.deepEqual([score > CLEAR_CHANGE, unit], [true, 'seconds']);
 });
+
+test('the rate of a young job does not rise while its window fills', async () => {
+  const comparison = new Comparison();
+  /** @type {(level: (minute: number) => number, graph: number) => import('../../graph/matrix.js').ApiSeries} */
+  const outline = (level, graph) => ({
+    metric: { graph: String(graph) },
+    values: Array.from({ length: 20 }, (_, minute) => [60 * minute, String(level(minute))]),
+  });
+  const filling = (/** @type {number} */ minute) => 20 * Math.min(1, (minute + 0.5) / 5);
+  const plans = plansOf(['steady_total', 'rising_total', 'falling'].map((name) => ({ name })), [], '5m', 1);
+  comparison.start = -1800;
+  await comparison.read(plans, async () => [
+    outline(filling, 0), outline((minute) => filling(minute) * (minute < 9 ? 1 : 9), 1),
+    outline((minute) => Number(minute < 1), 2),
+  ]);
+  const changed = (/** @type {number} */ at) => [...comparison.score(at, at + 600).findings]
+    .filter(([, { score }]) => score >= CLEAR_CHANGE).map(([title]) => title);
+  assert.deepEqual(changed(60), ['falling']);
+  assert.deepEqual(changed(540), ['rising_total']);
+});

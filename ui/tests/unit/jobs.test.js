@@ -5,6 +5,7 @@ import { test } from 'node:test';
 import { splitAtLinks, systemOf } from '../../alerting/model.js';
 import { selector } from '../../core/promql.js';
 import { changeOf, CLEAR_CHANGE } from '../../jobs/change.js';
+import { whenDifferent } from '../../jobs/outliers.js';
 import { asMoment, plansOf, withBucketTypes } from '../../jobs/plans.js';
 
 test('each metric gets the query and the unit of its type, or of its name', () => {
@@ -124,4 +125,13 @@ test('what looks like a change but goes on as before is none', () => {
     endedLongAgo: score(() => 5, -45, -30),
   };
   assert.deepEqual(Object.entries(scores).filter(([, value]) => !(value < 1)), []);
+});
+
+test('one missed scrape does not move the start of a difference', () => {
+  const series = (/** @type {number[]} */ values) =>
+    /** @type {any} */ ({ values, present: values.map(() => 1) });
+  const median = series([2, 2, 2, 2, 2]);
+  assert.deepEqual(whenDifferent(series([2, 10, 5.5, 10, 10]), median), { step: 4, since: 1 });
+  assert.deepEqual(whenDifferent(series([2, 10, 2, 10, 10]), median), { step: 4, since: 3 });
+  assert.deepEqual(whenDifferent(series([2, 10, 9, 6, 5.5]), median), { step: 1 });
 });
