@@ -7,7 +7,7 @@
  */
 
 import { h, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
-import { call, request, session, useLoad } from '../core/api.js';
+import { ApiError, call, request, session, useLoad } from '../core/api.js';
 import { formatCount } from '../core/format.js';
 import { href, navigate, now, param, params, preference, zone } from '../core/state.js';
 import { formatMoment, parseTime, secondsOf, toEditable, toRfc3339 } from '../core/time.js';
@@ -65,19 +65,27 @@ function initialFields(silence) {
     comment: silence?.comment ?? param('why'),
     author: session.value?.user || lastAuthor.value || silence?.createdBy || '',
     acknowledges: silence ? isAcknowledgement(silence) : param('until') === 'resolved',
-    // Without TLS, browsers have no randomUUID.
-    key: crypto.getRandomValues(new Uint32Array(4)).join('-'),
+    key: newKey(),
+    sent: /** @type {{text: string, start: number, end: number} | undefined} */ (undefined),
   };
+}
+
+/** Without TLS, browsers have no randomUUID. */
+function newKey() {
+  return crypto.getRandomValues(new Uint32Array(4)).join('-');
 }
 
 /** @typedef {ReturnType<typeof initialFields>} Fields */
 
 /** The meaning of the fields, and their errors. @param {Fields} fields */
-function readFields(fields) {
+function readFields({ sent, ...fields }) {
   const { matchers, error } = readMatchers(fields.match);
-  const start = parseTime(fields.start.trim(), now(), zone.value) ?? 0;
+  // The node recognises a repeat by its values, so “2h” keeps the end of the first attempt until a field changes.
+  const text = JSON.stringify(fields);
+  const repeat = sent?.text === text && sent.end > now() ? sent : undefined;
+  const start = repeat?.start ?? parseTime(fields.start.trim(), now(), zone.value) ?? 0;
   const from = Math.max(start, now());
-  const end = parseEnd(fields.end.trim(), from, now(), zone.value) ?? 0;
+  const end = repeat?.end ?? parseEnd(fields.end.trim(), from, now(), zone.value) ?? 0;
   const errors = {
     match: error ?? (matchers.length > 0 ? '' : 'Write at least one matcher.'),
     start: start ? '' : 'Write now, now+1h or 2026-12-22 12:54.',
@@ -85,7 +93,7 @@ function readFields(fields) {
     comment: fields.comment.trim() ? '' : 'Say why, for those on call after you.',
     author: fields.author.trim() ? '' : 'Write your name.',
   };
-  return { matchers, start, end, errors };
+  return { matchers, start, end, errors, text };
 }
 
 /** @param {Fields} fields @param {ReturnType<typeof readFields>} read @param {Silence} [edited] */
@@ -109,10 +117,8 @@ export function SilenceForm({ silence }) {
   const saving = useAction('Save the silence');
   const card = useRef(/** @type {HTMLElement | null} */ (null));
   useLayoutEffect(() => card.current?.querySelectorAll('textarea')[initial.match ? 1 : 0].focus(), []);
-  // The node recognises a repeat by its values, so “2h” keeps the end of the first attempt until a field changes.
-  const sent = useRef(/** @type {{of: string, read: ReturnType<typeof readFields>} | undefined} */ (undefined));
-  const readNow = () => (sent.current?.of === JSON.stringify(fields) ? sent.current.read : readFields(fields));
-  const { matchers, end, errors } = readNow();
+  const { matchers, end, errors } = readFields(fields);
+  const isKeyUsed = (/** @type {unknown} */ error) => !silence && error instanceof ApiError && error.status === 409;
   const { acknowledges } = fields;
   /** @param {keyof typeof errors} name @param {string} label @param {number} [rows] */
   const field = (name, label, rows) => h(TextField, {
@@ -122,16 +128,19 @@ export function SilenceForm({ silence }) {
   const onSubmit = () => {
     setSubmitted(true);
     // The clock has moved on since the form was drawn.
-    const read = readNow();
+    const read = readFields(fields);
     if (Object.values(read.errors).some(Boolean)) return;
     lastAuthor.value = fields.author;
-    sent.current = { of: JSON.stringify(fields), read };
-    // With the key in the draft, a repeat after a reload creates no second silence either.
-    change({ key: fields.key });
+    // With these in the draft, a repeat after a reload is the same request too.
+    change({ key: fields.key, sent: { text: read.text, start: read.start, end: read.end } });
     // Another start, even by the milliseconds that the field lacks, would replace the silence.
     const sameStart = silence && fields.start === initial.start && { startsAt: silence.startsAt };
     saving.run(async (options) => {
-      const id = await saveSilence({ ...toSilence(fields, read, silence), ...sameStart }, fields.key, options);
+      const saved = saveSilence({ ...toSilence(fields, read, silence), ...sameStart }, fields.key, options);
+      const id = await saved.catch((error) => {
+        if (isKeyUsed(error)) change({ key: newKey() });
+        throw error;
+      });
       forget();
       return id;
     }, (id) => navigate(href('silences', { id: String(id) }), { replace: true }));
@@ -154,6 +163,7 @@ export function SilenceForm({ silence }) {
         onChange: (checked) => change({ acknowledges: checked }),
       }),
       saving.error && h(Failure, { error: saving.error }),
+      isKeyUsed(saving.error) && h('p', null, 'That one stays in force. Save again to create this one as well.'),
       h('div', { class: 'bar' },
         h(Button, { kind: 'primary', submit: true, disabled: saving.busy || !hasRole('write') }, 'Save the silence'),
         h(Button, { href: href('silences', { id: silence?.id }), onClick: forget }, 'Cancel'))),

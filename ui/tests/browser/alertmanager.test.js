@@ -219,12 +219,22 @@ pageTest('a silence is saved once although the answer is lost', async (page) => 
   await page.getByRole('link', { name: 'Edit' }).waitFor();
   assert.equal((await activeSilences('lost')).length, 1);
 
+  await saveAndLose('c');
+  await page.reload();
+  await save.click();
+  await page.getByRole('link', { name: 'Edit' }).waitFor();
+  assert.equal((await activeSilences('lost')).length, 2);
+
   await saveAndLose('b');
   await page.reload();
   await page.getByRole('button', { name: '4h' }).click();
   await save.click();
-  await page.getByText('an earlier attempt has saved this silence').waitFor();
-  assert.equal((await activeSilences('lost')).length, 2);
+  await page.getByText('an earlier attempt has saved the silence').waitFor();
+  assert.equal((await activeSilences('lost')).length, 3);
+  await page.getByText('Save again to create this one as well').waitFor();
+  await save.click();
+  await page.getByRole('link', { name: 'Edit' }).waitFor();
+  assert.equal((await activeSilences('lost')).length, 4);
 }, { allow: [/ERR_FAILED/, /status of 409/] });
 
 pageTest('each form of a silence keeps its draft over a reload', async (page) => {

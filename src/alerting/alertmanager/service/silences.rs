@@ -31,7 +31,7 @@ pub enum SilenceConflict {
     Changed(i64),
     #[error("the silence was expired or replaced in the meantime, at {}", format_timestamp(*.0))]
     Ended(i64),
-    #[error("an earlier attempt has saved this silence as {0}, which now has other values: edit that one")]
+    #[error("an earlier attempt has saved the silence {0}, with other values: check whether you still need it")]
     KeyUsed(SilenceId),
 }
 
