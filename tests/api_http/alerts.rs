@@ -254,6 +254,7 @@ async fn the_fields_of_a_rule_are_read_as_in_a_rule_file() {
     for (text, labels) in [
         ("", json!({})),
         ("team: db ", json!({"team": "db"})),
+        ("size: 5\u{a0}GB", json!({"size": "5\u{a0}GB"})),
         ("    team:     db  # not ops\n    severity: 1\n", json!({"team": "db", "severity": "1"})),
         ("a: |\n  one\n  two\nb: '{{ $value }}'", json!({"a": "one\ntwo\n", "b": "{{ $value }}"})),
     ] {
@@ -267,6 +268,8 @@ async fn the_fields_of_a_rule_are_read_as_in_a_rule_file() {
         ("labels", "labels:\n  team: db", "expected a string"),
         ("labels", "team: db\nteam: ops", "line 2: this key is already set"),
         ("labels", "team: “db”", "curly quotes"),
+        ("labels", "team: db\u{a0}", "special space (U+00A0)"),
+        ("labels", "\u{3000}team: db", "special space (U+3000)"),
         ("annotations", "summary: {{ $labels.job }} is down", "Quote a value that starts with {{"),
         ("for", "30s5m", r#""30s5m" is not a duration"#),
         ("interval", "5", "is not a duration"),

@@ -25,7 +25,8 @@ pub(super) async fn parse_fields(params: Params) -> Result<Response, ApiError> {
     params.check_known(&[&MAPPINGS[..], &DURATIONS].concat())?;
     let mut answer = json!({"errors": {}});
     for name in MAPPINGS {
-        match read_mapping(params.get(name).unwrap_or_default()) {
+        let pairs = read_mapping(params.get(name).unwrap_or_default());
+        match if name == "labels" { pairs.and_then(refuse_hidden_spaces) } else { pairs } {
             Ok(pairs) => answer[name] = json!(pairs),
             Err(reason) => answer["errors"][name] = reason.into(),
         }
@@ -57,4 +58,17 @@ fn read_mapping(text: &str) -> Result<BTreeMap<String, String>, String> {
         }
     }
     Ok(pairs)
+}
+
+/// Text from a chat or a wiki brings no-break spaces. YAML keeps them, and no route would match the label.
+fn refuse_hidden_spaces(labels: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, String> {
+    let is_hidden = |c: &char| c.is_whitespace() && !c.is_ascii();
+    for (name, value) in &labels {
+        let ends = [name, value].into_iter().flat_map(|text| [text.chars().next(), text.chars().next_back()]);
+        if let Some(space) = ends.flatten().find(is_hidden) {
+            let (name, code) = (Quoted(name), u32::from(space));
+            return Err(format!("the label {name} begins or ends with a special space (U+{code:04X}): delete it"));
+        }
+    }
+    Ok(labels)
 }
