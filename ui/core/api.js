@@ -265,7 +265,12 @@ export function startLiveUpdates() {
     void [attempt.value, tenant.value];
     if (!visible.value || tenants.value.length !== 1 || !session.value || !maySee('team')) return undefined;
     const controller = new AbortController();
-    const reconnect = () => setTimeout(() => controller.signal.aborted || (attempt.value += 1), POLL_INTERVAL_MS);
+    const reconnect = () => {
+      if (controller.signal.aborted) return;
+      // The stream ends when the node dies, and its last verdict must not outlive it.
+      if (versions.size > 0) subscribers.forEach(({ topic, refresh }) => topic === 'cluster' && refresh());
+      setTimeout(() => controller.signal.aborted || (attempt.value += 1), POLL_INTERVAL_MS);
+    };
     // A failure needs no message: polling takes over, and its calls report their own errors.
     readEvents(versions, controller.signal).then(reconnect, reconnect);
     return () => controller.abort();

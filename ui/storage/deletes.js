@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h, useState } from '../vendor/libs.js';
-import { call, effectiveTenant, request, useLoad } from '../core/api.js';
+import { call, effectiveTenant, request, session, useLoad } from '../core/api.js';
 import { formatBytes, formatCount } from '../core/format.js';
 import { href, now, param, params, setParams, zone } from '../core/state.js';
 import { formatMoment, parseDuration, parseTime, secondsOf } from '../core/time.js';
@@ -46,7 +46,8 @@ function Retention() {
       { title: 'Rollups are kept', numeric: true, cell: ({ rollups }) => (rollups ? kept(rollups) : '–') },
     ] }),
     h(Footnote, null, 'Samples may stay up to an eighth longer. The retention is one of ',
-      h('a', { href: href('config', { view: 'tenants', tenant: name }) }, 'the tenant’s limits'), '.'),
+      h('a', { href: href('config', { view: 'tenants', tenant: name }) }, 'the tenant’s limits'), ', as ',
+      session.value?.node, ' has them. While nodes differ in it, nothing expires.'),
   ]));
 }
 

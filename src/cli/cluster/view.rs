@@ -240,6 +240,9 @@ impl ClusterStatus {
             let _ = writeln!(out, "  These nodes hold copies but are unreachable: {unreachable_holders}");
         }
         match desired_copies.saturating_sub(eligible_nodes) {
+            _ if has_unreachable && self.unavailable.is_some() => {
+                out.push_str("  Start them: a shard without a quorum cannot be copied to other nodes\n");
+            }
             0 if has_unreachable => out.push_str("  Their copies move to other nodes once replace_after has passed\n"),
             0 => out.push_str("  Copies are being added on other nodes, a few shards at a time\n"),
             missing => {
@@ -340,6 +343,8 @@ Too few copies:
         with_spare.nodes.extend(view(json!({"nodes": [{"id": 4, "status": "active", "answers": true}]})).nodes);
         let expected = "unreachable: n2\n  Their copies move to other nodes once replace_after has passed\n\n";
         assert!(with_spare.format_shortages().ends_with(expected), "{}", with_spare.format_shortages());
+        let status = ClusterStatus { unavailable: Some("shard 0: no majority".into()), ..cluster([all; 4], 2) };
+        assert!(status.format_shortages().contains("unreachable: n2\n  Start them"), "{}", status.format_shortages());
         let status = ClusterStatus { unavailable: Some("shard 0: no majority".into()), ..cluster([all; 4], 0) };
         assert_eq!(status.format_shortages(), "Not available: shard 0: no majority\n\n");
     }

@@ -137,6 +137,19 @@ pageTest('a frozen node is reported until it answers again', async (page) => {
   await answering.waitFor();
 });
 
+pageTest('a node that dies is reported without waiting for a poll', async (page) => {
+  await page.clock.setFixedTime(Date.now());
+  let die = () => {};
+  const died = new Promise((resolve) => { die = () => resolve(undefined); });
+  await page.route(/\/api\/v1\/events/, (route) =>
+    died.then(() => route.fulfill({ body: 'event: rules\ndata: 1\n\n' })));
+  await page.goto('silences');
+  await page.getByText(/1 node, (well|\d+ problem)/).waitFor();
+  await page.route(/\/api\/v1\/cluster/, (route) => route.abort());
+  die();
+  await page.getByText('Node does not answer').waitFor();
+}, { allow: [/ERR_FAILED/] });
+
 pageTest('the header follows the findings, not the replicas that are planned', async (page) => {
   let isMoving = true;
   // All replicas are placed on a silent node, and are moving there or have arrived.
