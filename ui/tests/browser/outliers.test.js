@@ -160,20 +160,23 @@ pageTest('a rollout names only the target that did not come back, and no new one
 pageTest('a blip that many targets have at some time names none, and nor does a millisecond', async (page) => {
   /** @type {(index: number) => Fault} */
   const blip = (index) => (value, { __name__: name }, ago) =>
-    (name === 'blocked' ? Number(index < 4 && ago === 10 + 10 * index) : value * (index === 0 ? 20 : 1));
+    ({ blocked: Number(index < 4 && ago === 10 + 10 * index), pause_seconds: value * (index ? 1 : 20) })[name] ?? value;
   const faults = Object.fromEntries(Array.from({ length: 10 }, (_, index) => [`host-${index}`, blip(index)]));
-  await node.write(hosts([level('blocked', 'gauge', 0), level('pause_seconds', 'gauge', 5e-5)], 10, faults), 'blips');
+  // Without `up`, the page would take `pod` for a label of the metric, and compare nothing.
+  const levels = [UP, level('blocked', 'gauge', 0), level('pause_seconds', 'gauge', 5e-5)];
+  await node.write(hosts(levels, 10, faults), 'blips');
   assert.deepEqual(await remarks(page, 'blips'), {});
 });
 
 pageTest('a long range names the same target of a young job as a short one', async (page) => {
   /** @type {(index: number) => Fault} */
-  const young = (index) => (_, __, ago) => {
+  const young = (index) => (value, { __name__: name }, ago) => {
     if (ago > 20) return undefined;
+    if (name === 'up') return value;
     return index === 1 && ago === 12 ? 900 : 6 + 6 * ((index + ago + AHEAD) % 3);
   };
   const faults = Object.fromEntries([0, 1, 2].map((index) => [`host-${index}`, young(index)]));
-  await node.write(hosts([level('queue_depth', 'gauge', 0)], 3, faults), 'young');
+  await node.write(hosts([UP, level('queue_depth', 'gauge', 0)], 3, faults), 'young');
   for (const from of ['now-30m', 'now-7d']) {
     const found = await remarks(page, `young&from=${from}`);
     assert.match(found.queue_depth, /^host-1 had 900 at [^.]*\. The median was \d+\.$/, from);
