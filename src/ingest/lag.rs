@@ -21,10 +21,16 @@ pub fn all_times(batch: &Batch, now_ms: i64) -> Option<TimeRange> {
 fn times_from(batch: &Batch, from_ms: i64, now_ms: i64) -> Option<TimeRange> {
     let (mut oldest, mut newest) = (i64::MAX, i64::MIN);
     for row in &batch.series {
-        let floats = batch.samples_of(row).iter().filter(|sample| !is_stale(sample.v)).map(|sample| sample.t);
-        let histograms = batch.histograms_of(row).iter().filter(|sample| !is_stale(sample.h.sum));
-        let times = floats.chain(histograms.map(|sample| sample.t));
-        let (first, last) = times.fold((i64::MAX, i64::MIN), |(first, last), t| (first.min(t), last.max(t)));
+        let (first, last) = match batch.samples_of(row) {
+            // Most series of a request have one sample.
+            [only] if row.histograms.is_empty() && !is_stale(only.v) => (only.t, only.t),
+            floats => {
+                let floats = floats.iter().filter(|sample| !is_stale(sample.v)).map(|sample| sample.t);
+                let histograms = batch.histograms_of(row).iter().filter(|sample| !is_stale(sample.h.sum));
+                let times = floats.chain(histograms.map(|sample| sample.t));
+                times.fold((i64::MAX, i64::MIN), |(first, last), t| (first.min(t), last.max(t)))
+            }
+        };
         if first >= from_ms {
             (oldest, newest) = (oldest.min(first), newest.max(last));
         }

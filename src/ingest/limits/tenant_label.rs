@@ -8,12 +8,19 @@
 use metrolith_model::labels::{LabelBounds, LabelIter, series_hash};
 use metrolith_model::{Batch, Labels, TENANT_LABEL, TenantId};
 
+pub(crate) fn may_have_tenant_label(batch: &Batch) -> bool {
+    // In canonical form, the length precedes the name. That byte is rare, so the search seldom stops to compare.
+    let mut name = [TENANT_LABEL.len() as u8; 1 + TENANT_LABEL.len()];
+    name[1..].copy_from_slice(TENANT_LABEL.as_bytes());
+    memchr::memmem::find(batch.labels.as_bytes(), &name).is_some()
+}
+
 /// Renames each [`TENANT_LABEL`] of a batch that names another tenant.
 pub(crate) fn rename_foreign_tenant_labels(batch: &mut Batch, bounds: &mut LabelBounds, tenant: &TenantId) {
-    let Batch { labels, series, .. } = batch;
-    if memchr::memmem::find(labels.as_bytes(), TENANT_LABEL.as_bytes()).is_none() {
+    if !may_have_tenant_label(batch) {
         return;
     }
+    let Batch { labels, series, .. } = batch;
     // Renaming lengthens labels, and an earlier attempt may already have done it.
     *bounds = LabelBounds::UNKNOWN;
     for row in series {
