@@ -1,7 +1,7 @@
 //! Counts the series of metrics, and finds their newest samples, without decoding any sample.
 //!
-//! *Invariants:* a series counts once, however many heads, blocks and selectors have it. Memory grows by one hash per
-//! series, which is charged to the query.
+//! *Invariants:* a series counts once, however many heads, blocks and selectors have it. Memory grows with the
+//! distinct series, and is charged to the query.
 //!
 //! *Not here:* samples and bytes (`query::stats::usage`).
 
@@ -109,10 +109,12 @@ impl Querier {
             heads.into_iter().try_for_each(|head| head.found)?;
             let (add, matchers) = (&Mutex::new(&mut add), &matchers);
             let read = |block: OpenBlock| async move {
-                let mut each = |s: SeriesOutline<'_>| {
-                    (**add.lock())(s.value, s.hash, Some(s.span.end)).map_err(block::Error::Refused)
+                let mut each = |group: &[SeriesOutline<'_>]| {
+                    let mut add = add.lock();
+                    let added = group.iter().try_for_each(|it| add(it.value, it.hash, Some(it.span.end)));
+                    added.map_err(block::Error::Refused)
                 };
-                block.for_each_outline((matchers, range), METRIC_NAME, &mut each).await
+                block.outlines((matchers, range), METRIC_NAME, &mut each).await
             };
             self.blocks.read_each(&self.blocks_with_series(query, blocks, budget), Files::Labels, read).await?;
         }

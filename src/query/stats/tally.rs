@@ -1,11 +1,13 @@
 //! Counts distinct series in rows, each of which stands for a value of one label.
 //!
-//! *Invariants:* memory grows by one hash per series, which is charged to the query. Neighbouring series mostly have
-//! the same value, and their row has a set of its own, so counting them seldom leaves the processor's cache.
+//! A row lists the hashes of its series as they come, and removes the repeats when the list is full. Unlike a set for
+//! each row, that seldom leaves the processor's cache.
+//!
+//! *Invariants:* memory grows with the distinct series, however often each is counted, and is charged to the query.
 //!
 //! *Not here:* what else a row sums up (`usage`, `metric_series`).
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 
 use crate::jobs::budget::{ChargeGuard, QueryBudget};
 use metrolith_model::error::Error;
@@ -13,18 +15,28 @@ use metrolith_model::error::Error;
 /// The worst-case memory of a hash in a set that is growing.
 pub(super) const SERIES_HASH_BYTES: u64 = 32;
 
-/// A query is charged, and may be cancelled, after so many series. A charge takes longer than counting one.
-const SERIES_PER_CHARGE: u64 = 256;
+/// A list has room for so many times its distinct hashes.
+const ROOM: usize = 3;
+
+/// A query may be cancelled after so many series. A check takes longer than counting one.
+const SERIES_PER_CHECK: u64 = 256;
 
 pub(super) struct Row<T> {
     pub(super) value: String,
     pub(super) sums: T,
-    hashes: HashSet<u64>,
+    hashes: Vec<u64>,
 }
 
 impl<T> Row<T> {
+    /// Only the rows of [`Tally::into_rows`] are without repeats.
     pub(super) fn series(&self) -> u64 {
         self.hashes.len() as u64
+    }
+
+    fn remove_repeats(&mut self) {
+        // A stable sort only merges the part that it has sorted before.
+        self.hashes.sort();
+        self.hashes.dedup();
     }
 }
 
@@ -32,16 +44,15 @@ pub(super) struct Tally<'a, T> {
     rows: Vec<Row<T>>,
     positions: HashMap<Box<str>, usize>,
     last_position: usize,
-    /// The series since the last charge, and how many of them were new.
-    unchecked: u64,
-    uncharged: u64,
+    counted: u64,
+    budget: &'a QueryBudget,
     charge: ChargeGuard<'a>,
 }
 
 impl<'a, T: Default> Tally<'a, T> {
     pub(super) fn new(budget: &'a QueryBudget) -> Self {
         let charge = ChargeGuard::new(budget);
-        Self { rows: Vec::new(), positions: HashMap::new(), last_position: 0, unchecked: 0, uncharged: 0, charge }
+        Self { rows: Vec::new(), positions: HashMap::new(), last_position: 0, counted: 0, budget, charge }
     }
 
     /// The position of the row of `value`, if it has one.
@@ -62,24 +73,40 @@ impl<'a, T: Default> Tally<'a, T> {
         // A collection that grows briefly holds its entries three times.
         self.charge.charge((3 * size_of::<(Row<T>, Box<str>, usize)>() + 2 * value.len()) as u64)?;
         self.positions.insert(value.into(), self.rows.len());
-        self.rows.push(Row { value: value.to_owned(), sums: T::default(), hashes: HashSet::new() });
+        self.rows.push(Row { value: value.to_owned(), sums: T::default(), hashes: Vec::new() });
         Ok(self.rows.len() - 1)
     }
 
     /// Counts a series in the row at `position`, unless it was counted before or has no `hash`. Returns the row's sums.
     #[inline]
     pub(super) fn count(&mut self, position: usize, hash: Option<u64>) -> Result<&mut T, Error> {
-        self.uncharged += u64::from(hash.is_some_and(|hash| self.rows[position].hashes.insert(hash)));
-        self.unchecked += 1;
-        if self.unchecked == SERIES_PER_CHARGE {
-            self.charge.charge(self.uncharged * SERIES_HASH_BYTES)?;
-            (self.unchecked, self.uncharged) = (0, 0);
+        self.counted += 1;
+        if self.counted.is_multiple_of(SERIES_PER_CHECK) {
+            self.budget.check()?;
         }
-        Ok(&mut self.rows[position].sums)
+        let row = &mut self.rows[position];
+        if let Some(hash) = hash {
+            if row.hashes.len() == row.hashes.capacity() {
+                Self::make_room(row, &mut self.charge)?;
+            }
+            row.hashes.push(hash);
+        }
+        Ok(&mut row.sums)
+    }
+
+    #[cold]
+    fn make_room(row: &mut Row<T>, charge: &mut ChargeGuard<'_>) -> Result<(), Error> {
+        row.remove_repeats();
+        let capacity = ROOM * row.hashes.len().max(1);
+        // Half as much again is for the buffer of a sort.
+        charge.charge((capacity.saturating_sub(row.hashes.capacity()) * size_of::<u64>() * 3 / 2) as u64)?;
+        row.hashes.reserve_exact(capacity - row.hashes.len());
+        Ok(())
     }
 
     /// The rows in the order of their arrival. Their memory stays charged until the query ends.
-    pub(super) fn into_rows(self) -> Vec<Row<T>> {
+    pub(super) fn into_rows(mut self) -> Vec<Row<T>> {
+        self.rows.iter_mut().for_each(Row::remove_repeats);
         self.charge.keep();
         self.rows
     }

@@ -136,11 +136,14 @@ struct UsageCounter<'a> {
     request: &'a UsageRequest,
     rows: Tally<'a, UsageRow>,
     charges: BatchedCharge<'a>,
+    /// The part of the range on the last span's last day, and the volume within it that `usage.days` still lacks.
+    /// Neighbouring spans mostly lie within the same day, and need neither a division nor a search.
+    open_day: Option<(TimeRange, Volume)>,
 }
 
 impl<'a> UsageCounter<'a> {
     fn new(usage: &'a mut Usage, tenant: &'a TenantId, request: &'a UsageRequest, budget: &'a QueryBudget) -> Self {
-        Self { usage, tenant, request, rows: Tally::new(budget), charges: BatchedCharge::new(budget) }
+        Self { usage, tenant, request, rows: Tally::new(budget), charges: BatchedCharge::new(budget), open_day: None }
     }
 
     /// Counts a series unless it was seen before, and returns its row.
@@ -150,7 +153,8 @@ impl<'a> UsageCounter<'a> {
         self.rows.count(position, self.request.opens_blocks().then_some(hash))
     }
 
-    fn finish(self) {
+    fn finish(mut self) {
+        self.close_day();
         let rows = self.rows.into_rows().into_iter();
         self.usage.rows.extend(rows.map(|row| {
             let series = row.series();
@@ -159,7 +163,25 @@ impl<'a> UsageCounter<'a> {
     }
 
     /// Adds the volume of a span to its days, and returns the part that lies in the range.
+    #[inline]
     fn add_to_days(&mut self, span: TimeRange, volume: Volume) -> Result<Volume, Error> {
+        match &mut self.open_day {
+            Some((day, sum)) if day.start <= span.start && span.end <= day.end => {
+                sum.add(&volume, 1.0);
+                Ok(volume)
+            }
+            _ => self.divide_among_days(span, volume),
+        }
+    }
+
+    fn close_day(&mut self) {
+        if let Some((day, sum)) = self.open_day.take() {
+            let midnight = day.start.div_euclid(DAY_MS).saturating_mul(DAY_MS);
+            self.usage.days.entry(midnight).or_default().add(&sum, 1.0);
+        }
+    }
+
+    fn divide_among_days(&mut self, span: TimeRange, volume: Volume) -> Result<Volume, Error> {
         let mut in_range = Volume::default();
         let Some(counted) = span.intersection(self.request.range) else { return Ok(in_range) };
         let length = |range: TimeRange| range.end.abs_diff(range.start) as f64 + 1.0;
@@ -168,7 +190,10 @@ impl<'a> UsageCounter<'a> {
         self.usage.has_cut_samples |= counted != span && volume.samples() > 0.0;
         self.usage.has_divided_days |= first_day != last_day;
         for start in (first_day..=last_day).map(|day| day.saturating_mul(DAY_MS)) {
-            let part = TimeRange::new(start.max(counted.start), start.saturating_add(DAY_MS - 1).min(counted.end));
+            let whole_day = TimeRange::new(start, start.saturating_add(DAY_MS - 1));
+            let part = TimeRange::new(start.max(counted.start), whole_day.end.min(counted.end));
+            self.close_day();
+            self.open_day = whole_day.intersection(self.request.range).map(|day| (day, Volume::default()));
             let day = self.usage.days.entry(start);
             if let Entry::Vacant(_) = day {
                 self.charges.charge(2 * size_of::<(i64, Volume)>() as u64)?;
@@ -206,18 +231,15 @@ impl<'a> UsageCounter<'a> {
         shares: &[SeriesUsage],
     ) -> Result<(), Error> {
         let (request, shared_bytes) = (self.request, SeriesUsage::shared_bytes(shares, block.bytes()));
-        let mut add = |series: SeriesOutline<'_>| -> block::Result<()> {
+        let mut add = |series: &SeriesOutline<'_>| {
             let Some(share) = shares.get(series.id as usize) else { return Ok(()) };
             let volume = Volume::in_block(block, share.samples, share.value_bytes + shared_bytes);
-            let volume = self.add_to_days(series.span, volume).map_err(block::Error::Refused)?;
-            let row = self.series_row(series.value, series.hash);
-            row.map_err(block::Error::Refused)?.volume.add(&volume, 1.0);
+            let volume = self.add_to_days(series.span, volume)?;
+            self.series_row(series.value, series.hash)?.volume.add(&volume, 1.0);
             Ok(())
         };
-        reader
-            .for_each_outline((&request.matchers, request.range), request.label_name(), &mut add)
-            .await
-            .map_err(read_error)
+        let mut each = |group: &[SeriesOutline<'_>]| group.iter().try_for_each(&mut add).map_err(block::Error::Refused);
+        reader.outlines((&request.matchers, request.range), request.label_name(), &mut each).await.map_err(read_error)
     }
 }
 
@@ -294,5 +316,27 @@ impl Querier {
         }
         counter.finish();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_span_counts_on_its_own_days_whichever_came_before_it() {
+        let hours = |from: i64, to: i64| TimeRange::new(from * DAY_MS / 24, to * DAY_MS / 24 - 1);
+        let request = UsageRequest { label: None, matchers: Vec::new(), range: hours(2, 30), includes_heads: true };
+        let (mut usage, tenant, budget) = (Usage::default(), TenantId::anonymous(), QueryBudget::unlimited());
+        let mut counter = UsageCounter::new(&mut usage, &tenant, &request, &budget);
+        let spans = [(2, 4), (4, 6), (0, 4), (22, 26), (26, 28), (28, 32), (6, 8), (8, 10)];
+        let in_range = spans.map(|(from, to)| {
+            let volume = Volume { head_samples: 8.0, ..Volume::default() };
+            counter.add_to_days(hours(from, to), volume).unwrap().samples()
+        });
+        counter.finish();
+        assert_eq!(in_range, [8.0, 8.0, 4.0, 8.0, 8.0, 4.0, 8.0, 8.0]);
+        let days = Vec::from_iter(usage.days.iter().map(|(start, volume)| (*start, volume.samples())));
+        assert_eq!(days, [(0, 40.0), (DAY_MS, 16.0)]);
     }
 }

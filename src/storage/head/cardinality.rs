@@ -4,9 +4,11 @@ use std::collections::HashSet;
 
 use roaring::RoaringBitmap;
 
+use super::core::Head;
 use super::matching::infallible;
-use super::reader::{HeadReader, ITEMS_PER_SLICE, SERIES_WORK, VALUE_WORK};
+use super::reader::{HeadReader, ITEMS_PER_SLICE, VALUE_WORK};
 use super::reduced::LabelPairs;
+use super::series::MemSeries;
 use metrolith_model::{Matcher, TimeRange};
 
 impl HeadReader<'_> {
@@ -95,7 +97,8 @@ impl HeadReader<'_> {
             last.map_or(Ok(()), |last| visit(outline.value, outline.hash, last))?;
         }
         let ids = self.matching(matchers);
-        self.for_each_series(&ids, |head, tenant, series| {
+        let prefetch = |head: &Head, group: &[&MemSeries]| group.iter().for_each(|it| head.prefetch_first_label(it));
+        self.for_each_prefetched(&ids, prefetch, |head, tenant, series| {
             let newest = series.floats.last_t();
             let last = match !series.floats.is_empty() && range.contains(newest) {
                 true => Some(newest),
@@ -105,7 +108,7 @@ impl HeadReader<'_> {
                 let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), label);
                 visit(value, series.hash, last)?;
             }
-            Ok(SERIES_WORK)
+            Ok(())
         })
     }
 

@@ -131,12 +131,26 @@ impl<'a> HeadReader<'a> {
         }
     }
 
-    /// Like [`HeadReader::for_each_series`], for copying each series' samples in `selection`. Works on a few series at a
-    /// time, so that their cache misses overlap.
+    /// Like [`HeadReader::for_each_series`], for copying each series' samples in `selection`.
     pub(super) fn for_each_series_in<E>(
         &mut self,
         ids: &RoaringBitmap,
         selection: SampleSelection,
+        visit: impl FnMut(&Head, &HeadTenant, &MemSeries) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let prefetch = |_: &Head, group: &[&MemSeries]| {
+            let with_chunks = || group.iter().filter(|series| !series.needs_no_chunk(selection));
+            with_chunks().for_each(|series| series.prefetch_recent());
+            with_chunks().for_each(|series| series.prefetch_sealed(selection.range));
+        };
+        self.for_each_prefetched(ids, prefetch, visit)
+    }
+
+    /// Passes a few series at a time to `prefetch` before it visits them, so that their cache misses overlap.
+    pub(super) fn for_each_prefetched<E>(
+        &mut self,
+        ids: &RoaringBitmap,
+        prefetch: impl Fn(&Head, &[&MemSeries]),
         mut visit: impl FnMut(&Head, &HeadTenant, &MemSeries) -> Result<(), E>,
     ) -> Result<(), E> {
         let (all, mut ids, mut preserved) = (ids, ids.iter().peekable(), Preserved::default());
@@ -146,9 +160,7 @@ impl<'a> HeadReader<'a> {
                 let mut group = SmallVec::<&MemSeries, PREFETCHED_SERIES>::new();
                 // Adapters ask for the iterator's length, which counts the bits of its bitmap each time.
                 group.extend((0..PREFETCHED_SERIES).filter_map(|_| head.series_by_id(ids.next()?)));
-                let with_chunks = || group.iter().filter(|series| !series.needs_no_chunk(selection));
-                with_chunks().for_each(|series| series.prefetch_recent());
-                with_chunks().for_each(|series| series.prefetch_sealed(selection.range));
+                prefetch(head, &group);
                 for series in group {
                     visit(head, tenant, preserved.take(series).as_ref().unwrap_or(series))?;
                 }

@@ -5,8 +5,10 @@
 //! *Invariants:* the read gives the same result on a reduced part, on a whole part and on the head. So a node of an
 //! earlier release may ignore the request to reduce.
 
-use super::reader::{HeadReader, SERIES_WORK};
+use super::core::Head;
+use super::reader::HeadReader;
 use super::reduced::{ChunkSpan, Outline};
+use super::series::MemSeries;
 use metrolith_model::time::DAY_MS;
 use metrolith_model::{Matcher, TimeRange};
 
@@ -31,7 +33,15 @@ impl HeadReader<'_> {
     ) -> Result<(), E> {
         self.head().reduced.outlines().try_for_each(&mut visit)?;
         let (ids, mut spans) = (self.matching(matchers), Vec::<ChunkSpan>::new());
-        self.for_each_series(&ids, |head, tenant, series| {
+        let prefetch_spans = |head: &Head, group: &[&MemSeries]| {
+            for series in group {
+                head.prefetch_first_label(series);
+                series.prefetch_recent();
+            }
+            let sealed = group.iter().flat_map(|series| &series.sealed).filter(|sealed| sealed.may_be_in(range));
+            sealed.for_each(|sealed| sealed.chunk.prefetch_header());
+        };
+        self.for_each_prefetched(&ids, prefetch_spans, |head, tenant, series| {
             spans.clear();
             series.spans_in(range, &mut spans);
             // Usage divides only what crosses midnight or an end of the range.
@@ -49,7 +59,7 @@ impl HeadReader<'_> {
                 let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), label);
                 visit(Outline { hash: series.hash, value, spans: &spans })?;
             }
-            Ok(SERIES_WORK)
+            Ok(())
         })
     }
 }

@@ -178,6 +178,12 @@ impl Head {
         self.slab.get(self.ids.get(id)?)
     }
 
+    /// Prefetches the start of a series' label list, where its metric name is.
+    #[inline]
+    pub(super) fn prefetch_first_label(&self, series: &MemSeries) {
+        self.labels.get(series.labels_at, series.label_count).first().inspect(|pair| metrolith_model::prefetch(*pair));
+    }
+
     pub(super) fn labels_of(&self, series: &MemSeries) -> Labels {
         Labels::from_sorted(self.pairs_of(series))
     }

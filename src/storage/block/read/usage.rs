@@ -47,26 +47,25 @@ pub struct SeriesOutline<'a> {
 }
 
 impl OpenBlock {
-    /// Like [`OpenBlock::for_each_series`], but builds labels only for the hashes that no read has computed yet.
+    /// Passes the matching series to `each`, a group at a time. Builds labels only for the hashes that no read has
+    /// computed yet.
     #[metrolith_macros::boxed]
-    pub async fn for_each_outline(
+    pub async fn outlines(
         &self,
         (matchers, range): (&[Matcher], TimeRange),
         label: &str,
-        each: &mut (dyn FnMut(SeriesOutline<'_>) -> Result<()> + Send),
+        each: &mut (dyn FnMut(&[SeriesOutline<'_>]) -> Result<()> + Send),
     ) -> Result<()> {
         let ids = self.candidates(matchers).await?;
         let mut pass = |group: &Arc<SeriesGroup>| -> Result<()> {
             let (rows, _) = self.tombstones.visible(group, &ids, matchers, range);
-            for (&row, value) in rows.iter().zip(group.values(label, &rows)) {
-                each(SeriesOutline {
-                    id: group.id(row),
-                    hash: group.hash(row, &mut None),
-                    value,
-                    span: group.span(row),
-                })?;
-            }
-            Ok(())
+            let outlines = rows.iter().zip(group.values(label, &rows)).map(|(&row, value)| SeriesOutline {
+                id: group.id(row),
+                hash: group.hash(row, &mut None),
+                value,
+                span: group.span(row),
+            });
+            each(&Vec::from_iter(outlines))
         };
         self.visit(&ids, &mut pass).await
     }
