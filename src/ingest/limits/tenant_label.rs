@@ -8,7 +8,7 @@
 use metrolith_model::labels::{LabelBounds, LabelIter, series_hash};
 use metrolith_model::{Batch, Labels, TENANT_LABEL, TenantId};
 
-pub(crate) fn may_have_tenant_label(batch: &Batch) -> bool {
+fn may_have_tenant_label(batch: &Batch) -> bool {
     // In canonical form, the length precedes the name. That byte is rare, so the search seldom stops to compare.
     let mut name = [TENANT_LABEL.len() as u8; 1 + TENANT_LABEL.len()];
     name[1..].copy_from_slice(TENANT_LABEL.as_bytes());

@@ -17,7 +17,7 @@ use futures::{StreamExt, stream};
 use super::{Edit, Pass, apply, replace_labels};
 use crate::limits::admit::describe;
 use crate::limits::own_series::keep_own_series;
-use crate::limits::tenant_label::{may_have_tenant_label, rename_foreign_tenant_labels};
+use crate::limits::tenant_label::rename_foreign_tenant_labels;
 use crate::outcome::{Reason, Rejections, WriteOutcome};
 use crate::write::Write;
 use crate::{Ingest, IngestError};
@@ -136,7 +136,9 @@ impl Ingest {
     /// Removes the label that marks a moved series. If `moves`, takes these out of `batch`.
     fn take_marked(&self, tenant: &TenantId, batch: &mut Batch, moves: bool) -> Marked {
         // Without rules, the label is the sender's own.
-        if self.config.limits_of(tenant).metric_relabel_configs.is_empty() || !may_have_tenant_label(batch) {
+        if self.config.limits_of(tenant).metric_relabel_configs.is_empty()
+            || memchr::memmem::find(batch.labels.as_bytes(), TENANT_LABEL.as_bytes()).is_none()
+        {
             return Marked::new();
         }
         let (mut moved, mut unmarked) = (Marked::new(), String::new());
