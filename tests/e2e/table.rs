@@ -17,6 +17,12 @@ const METRIC: &str = "room_temperature_celsius";
 const HOUR: i64 = 3_600_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The start of three recent hours within one day, because compaction merges no blocks across midnight.
+fn first_of_three_hours(now_ms: i64) -> i64 {
+    let hour = now_ms / HOUR - 4;
+    hour.min(hour / 24 * 24 + 21) * HOUR
+}
+
 /// Writes three hours of samples, every 15 s with jitter, for three rooms: decimals, full doubles and integers.
 async fn write_three_hours(api: &Api, first_hour: i64) {
     let hours = 3;
@@ -58,7 +64,7 @@ fn assert_equal(reader: &str, found: &Value, expected: &BTreeMap<String, f64>) {
 
 async fn assert_readers_agree(setup: Setup, table: &str, env: &[(&str, &str)]) {
     let Some(python) = python::find() else { return };
-    let first_hour = (now_ms() / HOUR - 4) * HOUR;
+    let first_hour = first_of_three_hours(now_ms());
     let node = setup.start().await;
     write_three_hours(&node.api, first_hour).await;
     let before = hourly_averages(&node.api, first_hour).await;
@@ -85,7 +91,7 @@ async fn assert_readers_agree(setup: Setup, table: &str, env: &[(&str, &str)]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duckdb_and_deltalake_read_a_directory_as_promql_does() {
     let dir = tempfile::tempdir().unwrap();
-    let setup = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "6h");
+    let setup = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "8h");
     let table = dir.path().join("data/bucket/tables/anonymous");
     assert_readers_agree(setup, table.to_str().unwrap(), &[]).await;
 }
@@ -95,7 +101,7 @@ async fn duckdb_and_deltalake_read_an_s3_bucket_as_promql_does() {
     let dir = tempfile::tempdir().unwrap();
     let s3 = S3::start(&dir.path().join("s3")).await;
     let bucket = format!("s3://{}/history", s3.bucket);
-    let mut setup = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "6h").flag("bucket", &bucket);
+    let mut setup = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "8h").flag("bucket", &bucket);
     let env = s3.env();
     for (name, value) in &env {
         setup = setup.env(name, value);
@@ -130,8 +136,8 @@ fn assert_others_cannot_write(python: &PathBuf, table: &Path) {
 async fn other_tools_can_read_a_table_but_not_write_it() {
     let Some(python) = python::find() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let node = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "6h").start().await;
-    let first_hour = (now_ms() / HOUR - 4) * HOUR;
+    let node = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "8h").start().await;
+    let first_hour = first_of_three_hours(now_ms());
     write_three_hours(&node.api, first_hour).await;
     let before = hourly_averages(&node.api, first_hour).await;
     node.api.flush().await;
