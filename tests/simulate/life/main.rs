@@ -253,6 +253,11 @@ fn sql_counts_a_few_imported_samples_once() {
     Outcome::of("1001 write:996 export:1 write:58 write:222 tidy:1 import_export:1 tidy:1", 0).assert_faultless();
 }
 
+#[test]
+fn an_imported_export_has_its_exemplars() {
+    Outcome::of("3 write:8290 export:1547 import_export:9956", 0).assert_faultless();
+}
+
 /// The archive has not seen the delete.
 #[test]
 fn a_take_over_revives_no_deleted_metadata() {

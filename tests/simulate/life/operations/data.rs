@@ -327,8 +327,7 @@ pub(super) fn unexpire(life: &mut Life) -> Option<()> {
 }
 
 pub(super) fn export(life: &mut Life) -> Option<()> {
-    let (tenant, is_exported) =
-        (life.tenant, |key: &Key| matches!(key.kind, Kind::Sample | Kind::Hour) && key.series.0 != 'w');
+    let (tenant, is_exported) = (life.tenant, |key: &Key| key.kind.is_timed() && key.series.0 != 'w');
     let state = life.model.state.only(|key| key.tenant == tenant && is_exported(key));
     require(!state.0.is_empty())?;
     let (path, start) =
