@@ -258,6 +258,11 @@ fn an_imported_export_has_its_exemplars() {
     Outcome::of("3 write:8290 export:1547 import_export:9956", 0).assert_faultless();
 }
 
+#[test]
+fn a_killed_export_is_repeated_as_its_error_says() {
+    Outcome::of("148 write:9056 export:688!", 0).assert_faultless();
+}
+
 /// The archive has not seen the delete.
 #[test]
 fn a_take_over_revives_no_deleted_metadata() {

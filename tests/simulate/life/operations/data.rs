@@ -332,9 +332,17 @@ pub(super) fn export(life: &mut Life) -> Option<()> {
     require(!state.0.is_empty())?;
     let (path, start) =
         (life.home.join(format!("export{}", life.age)).display().to_string(), seconds(START_MS - 60 * DAY));
-    life.command(&format!(
-        "export --url $URL --tenant {tenant} --start {start} --format table -o {path} {{__name__=~'h|m|n|r'}}"
-    ));
+    let line =
+        format!("export --url $URL --tenant {tenant} --start {start} --format table -o {path} {{__name__=~'h|m|n|r'}}");
+    life.within(MINUTE, |life| {
+        life.try_command(&line).map_err(|e| {
+            // The command does not write into what a killed one has left, and says so.
+            if e.contains("is not empty: remove it") {
+                std::fs::remove_dir_all(&path).unwrap();
+            }
+            format!("`export` fails: {e}")
+        })
+    });
     life.notes.exports.push((path, state));
     Some(())
 }
