@@ -131,7 +131,7 @@ impl Item for LabelSetLimit {
 }
 
 /// Holds the tenant while a series is relabelled. A rule that changes it moves the series.
-pub const TENANT_LABEL: &str = "__meta_tenant_id";
+pub const META_TENANT_LABEL: &str = "__meta_tenant_id";
 
 impl Limits {
     pub fn has_shaping(&self) -> bool {
@@ -144,15 +144,15 @@ impl Limits {
 
     /// `metric_relabel_configs` and `drop_labels` as one list. As in Mimir, the former see the tenant in a label.
     pub fn shaping_rules(&self, tenant: &TenantId) -> Vec<Relabel> {
-        self.rules_ending_with(tenant, removal_of(TENANT_LABEL))
+        self.rules_ending_with(tenant, removal_of(META_TENANT_LABEL))
     }
 
-    /// Like [`Self::shaping_rules`], but a series that they move keeps its new tenant in [`TENANT_LABEL`].
+    /// Like [`Self::shaping_rules`], but a series that they move keeps its new tenant in [`META_TENANT_LABEL`].
     pub fn moving_rules(&self, tenant: &TenantId) -> Vec<Relabel> {
         let remove_own = Relabel {
-            source_labels: vec![TENANT_LABEL.into()],
+            source_labels: vec![META_TENANT_LABEL.into()],
             regex: regex::escape(tenant.as_str()),
-            target_label: TENANT_LABEL.into(),
+            target_label: META_TENANT_LABEL.into(),
             replacement: String::new(),
             ..Relabel::default()
         };
@@ -163,8 +163,11 @@ impl Limits {
         let mut rules = Vec::from_iter(self.metric_relabel_configs.iter().cloned());
         if !rules.is_empty() {
             // A tenant's name has no `$`.
-            let set =
-                Relabel { target_label: TENANT_LABEL.into(), replacement: tenant.to_string(), ..Relabel::default() };
+            let set = Relabel {
+                target_label: META_TENANT_LABEL.into(),
+                replacement: tenant.to_string(),
+                ..Relabel::default()
+            };
             rules.insert(0, set);
             rules.push(last);
         }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::blocks::ImportCounts;
 use super::source::with_defaults;
-use metrolith_config::lists::TENANT_LABEL;
+use metrolith_config::lists::META_TENANT_LABEL;
 use metrolith_config::relabel::{NameScheme, Relabel};
 use metrolith_config::syntax;
 use metrolith_config::yaml::read_text;
@@ -86,8 +86,8 @@ impl Rules {
         if rules.is_empty() {
             return Err("the file has no rule: expected a list, as under metric_relabel_configs".into());
         }
-        if rules.iter().any(|rule| rule.target_label == TENANT_LABEL) {
-            return Err(format!("an import has one tenant: use --tenant in place of {TENANT_LABEL}"));
+        if rules.iter().any(|rule| rule.target_label == META_TENANT_LABEL) {
+            return Err(format!("an import has one tenant: use --tenant in place of {META_TENANT_LABEL}"));
         }
         Relabel::validate_all(&rules, NameScheme::Utf8)?;
         let id = |rule: &Relabel| {

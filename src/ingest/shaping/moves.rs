@@ -23,7 +23,7 @@ use crate::write::Write;
 use crate::{Ingest, IngestError};
 use metrolith_catalog::meta::protocol;
 use metrolith_config::Limits;
-use metrolith_config::lists::TENANT_LABEL;
+use metrolith_config::lists::META_TENANT_LABEL;
 use metrolith_model::labels::{LabelBounds, LabelIter, SeriesHasher};
 use metrolith_model::{Batch, Labels, Selectors, SeriesRow, TenantId};
 
@@ -137,7 +137,7 @@ impl Ingest {
     fn take_marked(&self, tenant: &TenantId, batch: &mut Batch, moves: bool) -> Marked {
         // Without rules, the label is the sender's own.
         if self.config.limits_of(tenant).metric_relabel_configs.is_empty()
-            || memchr::memmem::find(batch.labels.as_bytes(), TENANT_LABEL.as_bytes()).is_none()
+            || memchr::memmem::find(batch.labels.as_bytes(), META_TENANT_LABEL.as_bytes()).is_none()
         {
             return Marked::new();
         }
@@ -158,8 +158,8 @@ impl Ingest {
 
 /// Returns the tenant that a series is marked with, and writes its other labels to `out`.
 fn unmark<'a>(labels: &'a str, out: &mut String) -> Option<&'a str> {
-    let (_, tenant) = LabelIter::over(labels).find(|(name, _)| *name == TENANT_LABEL)?;
-    apply(labels, &[(TENANT_LABEL.to_owned(), String::new())], out);
+    let (_, tenant) = LabelIter::over(labels).find(|(name, _)| *name == META_TENANT_LABEL)?;
+    apply(labels, &[(META_TENANT_LABEL.to_owned(), String::new())], out);
     Some(tenant)
 }
 
