@@ -102,7 +102,8 @@ enum Command {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Flush in-memory samples to the bucket on all nodes, for example before a backup or to read them with other tools
+    /// Flush in-memory samples to the bucket on all nodes, for example before a backup or to read them with other
+    /// tools. The node needs `enable_admin_api`
     Flush,
     /// Change the number of copies of each shard
     Replication {

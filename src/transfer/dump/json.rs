@@ -43,11 +43,15 @@ impl Samples {
         self.values.clear();
         let mut metric = None;
         let mut json = Scanner(line);
-        json.list(b'{', b'}', |json| match json.key()? {
+        let object = json.list(b'{', b'}', |json| match json.key()? {
             b"metric" => json.series(known).map(|text| metric = Some(text)),
             b"values" => json.array(&mut self.values, sample_value),
             b"timestamps" => json.array(&mut self.times, parse_ms),
             _ => json.value().map(drop),
+        });
+        object.map_err(|fault| match json.0 {
+            [] => "the line ends within its object: write each object on one line, as `jq -c` does".to_owned(),
+            _ => fault,
         })?;
         if !json.0.is_empty() {
             return Err(expected("one object per line", json.0));
@@ -55,7 +59,8 @@ impl Samples {
         let metric = metric.ok_or("the key \"metric\" is missing")?;
         let (values, times) = (self.values.len(), self.times.len());
         if values != times || values == 0 {
-            return Err(format!("found {values} values and {times} timestamps; expected equally many, at least one"));
+            let rule = r#"the keys "values" and "timestamps" need equally many entries, at least one"#;
+            return Err(format!("{rule}; found {values} and {times}"));
         }
         Ok(metric)
     }

@@ -317,6 +317,17 @@ fn a_json_label_that_is_no_string_is_refused_and_null_is_absent() {
 }
 
 #[test]
+fn errors_explain_a_misspelt_json_key_and_an_object_on_several_lines() {
+    let first_error = |input| run(&Format::JsonLines, input).unwrap().1.examples.remove(0);
+    let misspelt = first_error(r#"{"metric":{"a":"b"},"value":[1],"timestamps":[1]}"#);
+    assert!(misspelt.contains(r#"the keys "values" and "timestamps""#) && misspelt.ends_with("0 and 1"), "{misspelt}");
+    for input in ["{\n  \"metric\": {}\n}", "{\"metric\": {\n}}", "{\"metric\": {},\n\"values\": [1]}"] {
+        assert!(first_error(input).starts_with("line 1: the line ends within its object"), "{input}");
+    }
+    assert!(first_error(r#"{"metric":{},"values":[x]}"#).contains(r#""x""#));
+}
+
+#[test]
 fn break_stops_reading() {
     let input = "a 1 1\na 2 2\nb 1 1\nbroken\n";
     let mut calls = 0;

@@ -209,7 +209,10 @@ fn decode(
 
 /// The result of an import whose samples are all stored or rejected.
 fn conclude(outcome: &WriteOutcome, report: Decoded) -> Result<(), Error> {
-    let stored = format!("{} samples are stored", outcome.samples);
+    let stored = match outcome.samples {
+        1 => "1 sample is stored".to_owned(),
+        samples => format!("{samples} samples are stored"),
+    };
     let report = report.map_err(|e| {
         let (kind, advice) = match &e {
             metrolith_transfer::Error::Invalid { .. } => (Kind::Invalid, ""),

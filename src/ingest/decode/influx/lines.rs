@@ -70,6 +70,11 @@ impl<'a> Lines<'a> {
         }
     }
 
+    /// What has been read since [`Self::seek`] returned `line`.
+    pub(super) fn read_of(&self, line: &'a [u8]) -> &'a [u8] {
+        &line[..line.len() - self.rest.len()]
+    }
+
     /// The measurement and tags of the next line, if that is valid: the text before the first space without an escape.
     /// `expected_length` is that of an earlier such text, with which the line begins.
     pub(super) fn series_text(&self, expected_length: Option<usize>) -> &'a [u8] {

@@ -92,7 +92,7 @@ pub fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder) -> Res
             Ok((LineTags::of(tags), time))
         });
         let Ok((line_tags, (t, fraction_ns))) =
-            valid.inspect_err(|error| report.add_invalid(&body[..body.len() - line.len()], error))
+            valid.inspect_err(|error| report.add_invalid(&body[..body.len() - line.len()], lines.read_of(line), error))
         else {
             continue;
         };
@@ -113,7 +113,7 @@ pub fn decode(body: &[u8], options: &Options, builder: &mut BatchBuilder) -> Res
         }
     }
     if fractions.is_empty() && body.starts_with(b"#") && !body.contains(&b'\n') {
-        report.add_invalid(&[], &LineError("the body is one comment: use curl --data-binary, not -d", body));
+        report.add_invalid(&[], body, &LineError("the body is one comment: use curl --data-binary, not -d", body));
     }
     if fractions.iter().any(|fraction| *fraction != fractions[0]) {
         report.count_collapsed(&builder.batch, &fractions);
@@ -135,10 +135,15 @@ impl Report {
     }
 
     /// `before` is the body up to the line.
-    fn add_invalid(&mut self, before: &[u8], error: &LineError<'_>) {
+    fn add_invalid(&mut self, before: &[u8], line: &[u8], error: &LineError<'_>) {
         self.invalid_lines += 1;
         if self.examples.len() < MAX_EXAMPLES {
-            self.examples.push(format!("line {}: {error}", memchr::memchr_iter(b'\n', before).count() + 1));
+            let breaks = |text| memchr::memchr_iter(b'\n', text).count();
+            let first = breaks(before) + 1;
+            self.examples.push(match breaks(line) {
+                0 => format!("line {first}: {error}"),
+                more => format!("lines {first} to {}, which a quoted string joins: {error}", first + more),
+            });
         }
     }
 }

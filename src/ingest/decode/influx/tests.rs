@@ -79,7 +79,8 @@ fn an_invalid_line_is_named_and_costs_no_other() {
         let body = ["\u{feff}a f=1,s=\"\n\"\r\n".as_bytes(), line, b"\nb s=\"x\",f=2"].concat();
         let (samples, report) = decoded(&body, &Options::default());
         assert_eq!((&*text_of(&samples), report.invalid_lines), ("a_f=1 b_f=2", 1), "{report:?}");
-        assert!(report.examples[0].starts_with("line 3: ") && report.examples[0].contains(fault), "{report:?}");
+        let place = if line.contains(&b'\n') { "lines 3 to 5, which a quoted string joins: " } else { "line 3: " };
+        assert!(report.examples[0].starts_with(place) && report.examples[0].contains(fault), "{report:?}");
     }
 }
 
