@@ -88,6 +88,11 @@ fn target_url(to: &str) -> anyhow::Result<String> {
     bucket_url(to).context("--to")
 }
 
+fn open_target(url: &str) -> anyhow::Result<Bucket> {
+    Bucket::create_directory(url).context("--to")?;
+    Bucket::open_for_command(url).context("--to")
+}
+
 async fn has_tables(bucket: &Bucket) -> anyhow::Result<bool> {
     Ok(bucket.list(&layout::tables(), None).try_next().await?.is_some())
 }
@@ -122,7 +127,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     };
     let fetch_manifest = || client.data::<Manifest>(Method::GET, "admin/tables");
     let (current, url) = (fetch_manifest()?, target_url(to)?);
-    let target = Bucket::open_for_command(&url).context("--to")?;
+    let target = open_target(&url)?;
     let is_in_data_dir = target.directory().is_some_and(|dir| dir.ancestors().any(Survivor::is_data_dir));
     if is_in_data_dir || url.starts_with(&format!("{}/", current.bucket.trim_end_matches('/'))) {
         eprintln!("warning: {url} lies in the cluster's bucket or a data directory, and would be lost with it");

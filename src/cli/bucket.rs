@@ -1,6 +1,5 @@
 //! Access to a bucket for the commands that run without a node.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
@@ -26,13 +25,6 @@ pub(super) struct BucketTables {
 impl BucketTables {
     pub(super) fn new(location: &str) -> anyhow::Result<Self> {
         let url = &metrolith_config::bucket_url(location).context("--bucket")?;
-        // `Bucket::open` would create a missing directory, but here a missing directory means that the URL is wrong.
-        if let Some(dir) = url.strip_prefix("file://") {
-            let dir = percent_encoding::percent_decode_str(dir).decode_utf8().context("--bucket")?;
-            if !dir.is_empty() && !Path::new(&*dir).is_dir() {
-                bail!("no bucket at {url}: there is no such directory; set the location with --bucket");
-            }
-        }
         let bucket = Bucket::open_for_command(url).context("--bucket")?;
         let tables = Tables::without_fail_fast(bucket.clone(), store::Metrics::register(&mut Registry::default()));
         Ok(Self { bucket, tables })

@@ -86,7 +86,7 @@ fn check_named_files(config: &Config) -> anyhow::Result<()> {
     let invalid =
         |key: &str, reason: String| metrolith_config::Error::InvalidSetting { key: key.into(), message: reason };
     let bucket = &config.bucket;
-    // Opening a local bucket would create its directory.
+    // The first start creates a bucket's directory.
     if !bucket.is_empty() && !bucket.starts_with("file://") {
         Bucket::open(bucket).map_err(|e| invalid("bucket", e.to_string()))?;
     }

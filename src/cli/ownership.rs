@@ -8,11 +8,12 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, bail};
 use rustix::process::geteuid;
 
+use metrolith_catalog::store::directory_of;
 use metrolith_config::{Config, bucket_url};
 
 /// The user of the package's service.
@@ -104,11 +105,6 @@ pub(super) fn serve(config: &Config) -> anyhow::Result<()> {
 /// The owner of `dir`, if that is not root, and root runs the command.
 fn locked_out_by_root(dir: &Path) -> Option<Owner> {
     Owner::of(dir).filter(|owner| owner.uid != 0 && geteuid().is_root() && dir.exists())
-}
-
-pub(super) fn directory_of(url: &str) -> Option<PathBuf> {
-    let path = percent_encoding::percent_decode_str(url.strip_prefix("file://")?);
-    Some(path.decode_utf8_lossy().into_owned().into())
 }
 
 fn is_in_use(dir: &Path) -> bool {

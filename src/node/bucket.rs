@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use tokio::task::JoinSet;
 
 use super::PermanentFailure;
@@ -42,13 +42,14 @@ pub(super) async fn open(config: &LiveConfig, identity: Option<&NodeIdentity>) -
     let config_error =
         |e: store::Error| metrolith_config::Error::InvalidSetting { key: "bucket".into(), message: e.to_string() };
     if config.read_only {
-        // Opening a missing directory would create it.
-        if config.bucket.strip_prefix("file://").is_some_and(|dir| !Path::new(&normalised(dir)).is_dir()) {
-            bail!("setting bucket: {} does not exist", config.bucket);
-        }
-        return Ok(Bucket::open(&config.bucket).map_err(config_error)?.read_only());
+        // The directory may yet be mounted, so the exit code must let a service manager try again.
+        return match Bucket::open(&config.bucket) {
+            Err(e @ store::Error::NoDirectory { .. }) => bail!("setting bucket: {e}"),
+            opened => Ok(opened.map_err(config_error)?.read_only()),
+        };
     }
     let Some(me) = identity.filter(|me| !me.bucket.is_empty()) else {
+        Bucket::create_directory(&config.bucket).map_err(config_error)?;
         return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
     };
     let cluster = &me.cluster;
@@ -68,7 +69,10 @@ pub(super) async fn open(config: &LiveConfig, identity: Option<&NodeIdentity>) -
         }
     }
     // This bucket has worked before, so the exit code must let a service manager try again.
-    Bucket::open(own).map_err(|e| anyhow::anyhow!("{e}: check that it is mounted and accessible"))
+    Bucket::open(own).map_err(|e| match e {
+        store::Error::NoDirectory { url } => not_mounted(&url, cluster),
+        e => anyhow!("{e}: check that it is mounted and accessible"),
+    })
 }
 
 /// Returns `url`, or where the cluster's bucket is if it has moved out of the data directory there. The link that it
@@ -88,10 +92,6 @@ fn normalised(url: &str) -> String {
 
 /// Whether the bucket's owner marker names `cluster`.
 pub(super) async fn is_owned_by(url: &str, cluster: &str) -> bool {
-    // Opening a missing directory would create it.
-    if url.strip_prefix("file://").is_some_and(|dir| !Path::new(dir).is_dir()) {
-        return false;
-    }
     let Ok(bucket) = Bucket::open(url) else { return false };
     let owner = tokio::time::timeout(OWNER_TIMEOUT, bucket.owner()).await;
     matches!(owner, Ok(Ok(Some(owner))) if owner == cluster)
@@ -256,13 +256,17 @@ pub(super) async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool
         // The running cluster decides whether to claim it (`recovery::restored`).
         Some(owner) if Marker::parse(&owner).is_of_restore() => Ok(()),
         Some(owner) => bail!(taken_over(bucket, &format!("cluster {owner}"), cluster)),
-        None => bail!(
-            "{url} on this machine is not the bucket of cluster {cluster}: is it not mounted? All nodes need the same \
-             directory (\"Grow\" in docs/clusters.md). If it has moved, set bucket to its new location. If this is \
-             the right directory, write the cluster id to its file {}",
-            layout::OWNER
-        ),
+        None => Err(not_mounted(url, cluster)),
     }
+}
+
+fn not_mounted(url: &str, cluster: &str) -> anyhow::Error {
+    anyhow!(
+        "{url} on this machine is not the bucket of cluster {cluster}: is it not mounted? All nodes need the same \
+         directory (\"Grow\" in docs/clusters.md). If it has moved, set bucket to its new location. If this is \
+         the right directory, write the cluster id to its file {}",
+        layout::OWNER
+    )
 }
 
 /// Claims the bucket for a new cluster, also from a deposed owner.
@@ -358,6 +362,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(may_claim(&Bucket::open("memory://").unwrap()));
         for name in ["tables", "probed"] {
+            std::fs::create_dir(dir.path().join(name)).unwrap();
             let bucket = Bucket::open_dir(&dir.path().join(name)).unwrap();
             assert!(!may_claim(&bucket));
             match name {

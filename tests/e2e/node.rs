@@ -201,13 +201,18 @@ async fn a_bucket_that_is_not_mounted_yet_is_no_invalid_setting() {
     let setup = Setup::new(dir.path()).flag("bucket", &url);
     setup.start().await.stop().await;
     std::fs::remove_dir_all(&share).unwrap();
-    // Not even root can create a directory below a file.
-    std::fs::write(&share, "").unwrap();
     let data = setup.dir.join("data");
     let flags = ["--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0", "--bucket", &url];
-    let output = metrolith(&[&["serve", "--data-dir", data.to_str().unwrap()][..], &flags].concat());
-    assert_eq!(output.status.code(), Some(1), "systemd does not restart after 2");
-    assert!(text(&output.stderr).contains("mounted"), "{}", text(&output.stderr));
+    let assert_refused = || {
+        let output = metrolith(&[&["serve", "--data-dir", data.to_str().unwrap()][..], &flags].concat());
+        assert_eq!(output.status.code(), Some(1), "systemd does not restart after 2");
+        assert!(text(&output.stderr).contains("mounted"), "{}", text(&output.stderr));
+    };
+    assert_refused();
+    assert!(!share.exists(), "`mv` would put the returning bucket inside a directory that the start had created");
+    // An error other than a missing directory.
+    std::fs::write(&share, "").unwrap();
+    assert_refused();
 }
 
 #[test]

@@ -19,7 +19,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path as FsPath;
+use std::path::{Path as FsPath, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -95,7 +95,7 @@ impl Bucket {
     /// Opens `file://DIR`, `s3://BUCKET/PREFIX`, `gs://…`, `az://CONTAINER/PREFIX` or `memory://`.
     ///
     /// Credentials come from the usual environment variables (`AWS_*`, `GOOGLE_*`, `AZURE_*`). No request is made: see
-    /// [`Bucket::probe`].
+    /// [`Bucket::probe`]. A directory must exist: see [`Bucket::create_directory`].
     pub fn open(url: &str) -> Result<Self, Error> {
         Self::open_with(url, InOutage::Fail)
     }
@@ -105,15 +105,22 @@ impl Bucket {
         Self::open_with(url, InOutage::Wait)
     }
 
+    /// Creates the directory of a new bucket, if `url` names one.
+    ///
+    /// Opening does not, because a directory that is only away would be taken for an empty bucket.
+    pub fn create_directory(url: &str) -> Result<(), Error> {
+        let Some(dir) = directory_of(url) else { return Ok(()) };
+        std::fs::create_dir_all(dir).map_err(|e| Error::Url { url: url.to_owned(), reason: e.to_string() })
+    }
+
     fn open_with(url: &str, in_outage: InOutage) -> Result<Self, Error> {
         let invalid_url = |reason: String| Error::Url { url: url.to_owned(), reason };
         let (scheme, rest) = url.split_once("://").ok_or_else(|| {
             invalid_url("no scheme, expected for example s3://bucket/prefix or file:///directory".into())
         })?;
         if scheme == "file" {
-            let dir =
-                percent_encoding::percent_decode_str(rest).decode_utf8().map_err(|e| invalid_url(e.to_string()))?;
-            return Self::open_dir(FsPath::new(&*dir));
+            let dir = directory_of(url).ok_or_else(|| invalid_url("no directory, or its name is not UTF-8".into()))?;
+            return Self::open_dir(&dir);
         }
         if scheme == "memory" {
             return Ok(Self::over(Arc::new(InMemory::new()), url));
@@ -139,15 +146,16 @@ impl Bucket {
         Ok(Self { counts, versioning: Arc::new(versioning), ..Self::over(store, url) })
     }
 
-    /// Opens a local directory, creating it if needed.
+    /// Opens a local directory, which must exist.
     pub fn open_dir(dir: &FsPath) -> Result<Self, Error> {
-        let invalid_url = |reason: String| Error::Url { url: format!("file://{}", dir.display()), reason };
-        if dir.as_os_str().is_empty() {
-            return Err(invalid_url("no directory".into()));
-        }
-        std::fs::create_dir_all(dir).map_err(|e| invalid_url(e.to_string()))?;
+        let url = format!("file://{}", dir.display());
+        let invalid_url = |reason: String| Error::Url { url: url.clone(), reason };
+        dir.read_dir().map_err(|e| match e.kind() {
+            std::io::ErrorKind::NotFound => Error::NoDirectory { url: url.clone() },
+            _ => invalid_url(e.to_string()),
+        })?;
         let store = Arc::new(MountedStore::open(dir).map_err(|e| invalid_url(e.to_string()))?);
-        Ok(Self { mounted: Some(Arc::clone(&store)), ..Self::over(store, &format!("file://{}", dir.display())) })
+        Ok(Self { mounted: Some(Arc::clone(&store)), ..Self::over(store, &url) })
     }
 
     /// Wraps any object store. `url` appears in messages, and a `file://` URL marks the store as a directory.
@@ -398,6 +406,12 @@ impl Bucket {
     }
 }
 
+/// The directory of a valid `file://` URL.
+pub fn directory_of(url: &str) -> Option<PathBuf> {
+    let dir = percent_encoding::percent_decode_str(url.strip_prefix("file://")?).decode_utf8().ok()?;
+    (!dir.is_empty()).then(|| dir.into_owned().into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -407,6 +421,7 @@ mod tests {
     async fn probe_detects_conditional_puts_in_directory_and_memory() {
         let dir = tempfile::tempdir().unwrap();
         for url in [format!("file://{}/new/bucket", dir.path().display()), "memory://".to_owned()] {
+            Bucket::create_directory(&url).unwrap();
             let bucket = Bucket::open(&url).unwrap();
             assert_eq!(bucket.probe("node-1").await.unwrap(), ConditionalPut::Enforced, "{url}");
             assert!(bucket.list(&Path::from(layout::PROBE), None).next().await.is_none());

@@ -17,6 +17,8 @@ pub enum Error {
         url: String,
         reason: String,
     },
+    #[error("no bucket at {url}: there is no such directory. Check the path, and that its disk is mounted")]
+    NoDirectory { url: String },
     /// The start-up check of the bucket (`Bucket::probe`) failed.
     #[error("bucket {url} cannot be {step}: {source}")]
     Probe {
@@ -85,7 +87,7 @@ impl Error {
 impl HasKind for Error {
     fn kind(&self) -> Kind {
         match self {
-            Self::Url { .. } => Kind::Invalid,
+            Self::Url { .. } | Self::NoDirectory { .. } => Kind::Invalid,
             Self::Bucket { source: object_store::Error::NotFound { .. }, .. } | Self::NoVersion { .. } => {
                 Kind::NotFound
             }

@@ -45,7 +45,7 @@ pub mod staged;
 mod transport;
 mod versioning;
 
-pub use bucket::{Bucket, ConditionalPut};
+pub use bucket::{Bucket, ConditionalPut, directory_of};
 pub use cache::{CacheConfig, CachedStore};
 pub use catalog::{AddFile, RemoveFile, TableSnapshot, Tables};
 pub use error::Error;

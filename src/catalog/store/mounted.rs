@@ -155,6 +155,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (root, unmounted_dir) = (dir.path().join("mount/bucket"), dir.path().join("away"));
         let (key, other, bytes) = (Path::from("tables/a"), Path::from("tables/b"), Bytes::from_static(b"x"));
+        std::fs::create_dir_all(&root).unwrap();
         let before_restart = Bucket::open_dir(&root).unwrap();
         before_restart.put(&key, bytes.clone()).await.unwrap();
         before_restart.claim("c").await.unwrap();

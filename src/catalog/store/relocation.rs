@@ -12,10 +12,9 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use percent_encoding::percent_decode_str;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use super::{Bucket, Error};
+use super::{Bucket, Error, directory_of};
 use metrolith_config::bucket_beside;
 
 /// What every data directory of a member has.
@@ -26,19 +25,15 @@ impl Bucket {
     pub fn follow(&self, url: &str) -> Result<(), Error> {
         let invalid_url = |reason: String| Error::Url { url: url.to_owned(), reason };
         let (store, dir) =
-            self.mounted.as_ref().zip(directory(url)).ok_or_else(|| invalid_url("no directory".into()))?;
+            self.mounted.as_ref().zip(directory_of(url)).ok_or_else(|| invalid_url("no directory".into()))?;
         store.follow(&dir).map_err(|e| invalid_url(e.to_string()))
     }
 }
 
-fn directory(url: &str) -> Option<PathBuf> {
-    Some(percent_decode_str(url.strip_prefix("file://")?).decode_utf8_lossy().into_owned().into())
-}
-
 /// Whether the directory of `url` is a link to that of `target`.
 pub fn is_link_to(url: &str, target: &str) -> bool {
-    let found = directory(url).and_then(|dir| fs::read_link(dir).ok());
-    found.is_some() && found == directory(target)
+    let found = directory_of(url).and_then(|dir| fs::read_link(dir).ok());
+    found.is_some() && found == directory_of(target)
 }
 
 /// The new URL of a bucket whose link is still at `url`.
@@ -48,7 +43,7 @@ pub fn moved_from(url: &str) -> Option<String> {
 
 /// The data directory with which the bucket would be lost. Another volume that is mounted inside one does not count.
 pub fn data_dir_around(url: &str) -> Option<PathBuf> {
-    let dir = directory(url)?.canonicalize().ok()?;
+    let dir = directory_of(url)?.canonicalize().ok()?;
     let is_data_dir = |dir: &&Path| DATA_DIR_CONTENTS.iter().all(|name| dir.join(name).exists());
     dir.ancestors().take_while(|above| mount_of(above) == mount_of(&dir)).find(is_data_dir).map(Path::to_owned)
 }
@@ -69,7 +64,7 @@ fn mount_of(dir: &Path) -> (Option<u64>, Option<u64>) {
 pub fn move_out(url: &str, data_dir: &Path) -> io::Result<String> {
     let not_default = || io::Error::other("only the default bucket moves by itself");
     let beside = bucket_beside(url).ok_or_else(not_default)?;
-    let (from, to) = directory(url).zip(directory(&beside)).ok_or_else(not_default)?;
+    let (from, to) = directory_of(url).zip(directory_of(&beside)).ok_or_else(not_default)?;
     let (inside, outside) = from.parent().zip(to.parent()).ok_or_else(not_default)?;
     if inside.canonicalize()? != data_dir {
         return Err(not_default());

@@ -14,15 +14,15 @@ use super::copy::{Copier, Origin, unless_damaged};
 use super::location::{Backup, Manifest, backups, files_of, key_of};
 use super::purpose::{Purpose, bucket_needs_purpose};
 use super::{has_tables, replace_marker, runtime};
-use crate::cli::ownership::{directory_of, write_to_bucket};
+use crate::cli::ownership::write_to_bucket;
 use crate::cli::server::ServerArgs;
 use crate::cli::table::print;
 use crate::cli::{columns::printable, units};
 use crate::node::is_data_dir;
-use metrolith_catalog::store::Bucket;
 use metrolith_catalog::store::catalog::tables::newest_version;
 use metrolith_catalog::store::generation::{Generation, Marker, new_copy_id};
 use metrolith_catalog::store::layout::{self, TableDir};
+use metrolith_catalog::store::{Bucket, directory_of};
 use metrolith_config::bucket_url;
 use metrolith_env::work::WaitFor;
 use metrolith_env::{SystemRng, crash};
@@ -81,7 +81,7 @@ pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
     let backup = runtime.wait_for(open(args)).context("--from")?;
     match &args.to {
         Some(to) => {
-            let target = Bucket::open_for_command(&super::target_url(to)?).context("--to")?;
+            let target = super::open_target(&super::target_url(to)?)?;
             Restore { runtime: &runtime, backup: &backup, target: &target, args }.run()?;
         }
         None => super::tenant::restore(&runtime, backup, &args.server, (&args.tenant_options, args.purpose), args.yes)?,
@@ -90,10 +90,7 @@ pub(in crate::cli) fn run(args: &Args) -> anyhow::Result<()> {
 }
 
 async fn open(args: &Args) -> anyhow::Result<Backup> {
-    let url = bucket_url(&args.from)?;
-    // Opening a missing directory would create it.
-    ensure!(url.strip_prefix("file://").is_none_or(|dir| std::path::Path::new(dir).is_dir()), "{url} does not exist");
-    let bucket = Bucket::open_for_command(&url)?.read_only();
+    let bucket = Bucket::open_for_command(&bucket_url(&args.from)?)?.read_only();
     let (times, wanted) = (backups(&bucket).await?, args.at.trim_end_matches('Z').replace('T', " "));
     ensure!(
         !times.is_empty(),

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::prometheus::Flags;
 use super::swap::{cannot_store, is_alone, is_new};
-use crate::cli::ownership::directory_of;
+use metrolith_catalog::store::directory_of;
 use metrolith_catalog::store::layout::OWNER;
 use metrolith_config::Config;
 use metrolith_config::storage::Adoption;

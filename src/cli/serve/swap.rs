@@ -26,6 +26,7 @@ use crate::cli::units;
 use crate::node::survivor::Survivor;
 use crate::node::{OwnImport, is_data_dir};
 use metrolith_alerting::ruler::awaited_history::ImportProgress;
+use metrolith_catalog::store::directory_of;
 use metrolith_config::{Config, LiveConfig};
 use metrolith_env::disk::DiskSpace;
 use metrolith_env::problems::Problem;
@@ -119,7 +120,7 @@ impl Record {
         let owner = source.metadata().with_context(|| format!("read {}", source.display()))?.uid();
         let bytes = stored_bytes(source, since_ms)
             .with_context(|| format!("read {}: run as its user {owner}", source.display()))?;
-        let bucket = crate::cli::ownership::directory_of(&config.bucket);
+        let bucket = directory_of(&config.bucket);
         if let Some(space) = bucket.and_then(|bucket| bucket.ancestors().find_map(DiskSpace::of)) {
             check_room(bytes, space.free_bytes)?;
         }

@@ -20,6 +20,7 @@ const BLOCK: &str = "1-003-1780272000000-00000001";
 
 /// Writes one block per tenant, all named alike: two metrics, five series, 40 samples each. Returns the bucket's URL.
 async fn bucket(dir: &FsPath, tenants: &[&str]) -> String {
+    std::fs::create_dir_all(dir).unwrap();
     let bucket = Bucket::open_dir(dir).unwrap();
     for tenant in tenants {
         write_table(&bucket, &TenantId::new(tenant).unwrap()).await;
