@@ -119,7 +119,7 @@ async fn json(line: &[&str]) -> Value {
 }
 
 async fn error(line: &[&str]) -> String {
-    table(line).await.unwrap_err().to_string()
+    format!("{:#}", table(line).await.unwrap_err())
 }
 
 fn words(line: &str) -> Vec<&str> {
