@@ -292,7 +292,7 @@ fn slots_scheduled_by_the_local_clock_are_detected() {
 #[test]
 #[ignore = "make simulations"]
 fn expiry_by_a_single_nodes_clock_is_detected() {
-    assert_detected_in(60, "expired-by-one-clock", 19, &["samples_are_kept"]);
+    assert_detected_in(60, "expired-by-one-clock", 39, &["samples_are_kept"]);
 }
 
 #[test]
