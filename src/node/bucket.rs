@@ -44,7 +44,7 @@ pub(super) async fn open(config: &LiveConfig, identity: Option<&NodeIdentity>) -
     if config.read_only {
         // The directory may yet be mounted, so the exit code must let a service manager try again.
         return match Bucket::open(&config.bucket) {
-            Err(e @ store::Error::NoDirectory { .. }) => bail!("setting bucket: {e}"),
+            Err(e) if store::directory_of(&config.bucket).is_some() => bail!("setting bucket: {e}"),
             opened => Ok(opened.map_err(config_error)?.read_only()),
         };
     }

@@ -207,6 +207,10 @@ async fn a_bucket_that_is_not_mounted_yet_is_no_invalid_setting() {
         let output = metrolith(&[&["serve", "--data-dir", data.to_str().unwrap()][..], &flags].concat());
         assert_eq!(output.status.code(), Some(1), "systemd does not restart after 2");
         assert!(text(&output.stderr).contains("mounted"), "{}", text(&output.stderr));
+        let reader = dir.path().join("reader");
+        let read_only = ["serve", "--read-only", "true", "--data-dir", reader.to_str().unwrap()];
+        let output = metrolith(&[&read_only[..], &flags].concat());
+        assert!(output.status.code() == Some(1) && text(&output.stderr).contains(&url), "{output:?}");
     };
     assert_refused();
     assert!(!share.exists(), "`mv` would put the returning bucket inside a directory that the start had created");
